@@ -3,8 +3,6 @@
 Nothing else should run meanwhile. A benchmark that misses a bar, or cannot run here, does not stop the others.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -3,8 +3,6 @@
 `degan.train`, `degan.load` and the rest of `degan.api` are imported lazily, so that commands start quickly.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """The entry points `degan COMMAND` and `python -m degan COMMAND`; the commands are listed in `launch.commands`."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -34,8 +34,6 @@ Modifying `self.model` without storing it in a variable updates the networks: `s
 `prune(self.model)`.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

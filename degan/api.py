@@ -12,8 +12,6 @@ different `worker`, and list every worker's Redis in `peers`.
 A "part" here is a piece of user code, such as a network, a loss or a dataset; see `degan.user_code`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

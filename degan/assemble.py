@@ -4,8 +4,6 @@ Code that must not reach torch selects its own part: `degan.assemble_outgoing` w
 `launch.local.plan.needs_of` how workers are started. `degan.datasets` selects the reader of the data.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import os

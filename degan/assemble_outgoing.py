@@ -3,8 +3,6 @@
 It is a module of its own because the launcher and the pages need it too, and must not reach torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from degan.outgoing import kinds as outgoing_kinds

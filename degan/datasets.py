@@ -6,8 +6,6 @@ function, and add its name to `reader` and to `degan.settings.schema.data.Data`.
 This module gives the folder reader its medical formats, so the core never imports it; it gets `dataset` as a `Reader`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 

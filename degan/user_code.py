@@ -27,8 +27,6 @@ Invariants:
   random split is the same everywhere. For the networks, torch's generator is seeded from the experiment's seed.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """A Griffe extension that fits the API reference to degan's conventions. The build reads the source without torch."""
 
-from __future__ import annotations
-
 import ast
 import itertools
 import re

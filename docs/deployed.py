@@ -1,7 +1,5 @@
 """The files in deploy/: what the launcher writes for an example of eight workers."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

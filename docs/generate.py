@@ -5,8 +5,6 @@ repository, not made while the site is built: README and the code hosts link to 
 in the page's diff. `tests/docs/test_settings.py` fails where the page is out of date.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

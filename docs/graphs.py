@@ -3,8 +3,6 @@
 `tests/docs/test_graphs.py` fails where the page has other figures.
 """
 
-from __future__ import annotations
-
 from peers.graphs.graph import Graph, build
 
 WORKERS = (16, 64)

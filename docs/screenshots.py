@@ -4,8 +4,6 @@ Of the list of runs, and of the live page and the report of each named run, it t
 dark. Needs a Chromium and `pip install playwright`.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import subprocess

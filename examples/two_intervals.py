@@ -15,8 +15,6 @@ game, gradient steps and the best discriminator. Al-Dujaili et al., "Towards Dis
 (arXiv:1807.08194): coevolution. The starts, rates and numbers of steps are our own.
 """
 
-from __future__ import annotations
-
 import argparse
 
 import numpy as np

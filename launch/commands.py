@@ -3,11 +3,8 @@
 A command's module is imported only when it runs, so the list and the help load no torch.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
-import inspect
 import itertools
 import os
 import sys
@@ -22,6 +19,7 @@ from degan.utils import console
 from degan.utils.command_names import program
 from degan.utils.import_names import import_name
 from degan.utils.installing import install_command
+from degan.utils.signatures import signature_of
 from degan.utils.spelling import closest_match
 from launch import doc_pages, options, package
 from launch.output import Output
@@ -196,14 +194,14 @@ def _run(name: str, args: Sequence[str]) -> int:
         function = import_command(name)
         if notice := default_file.script_notice(arguments.get("file"), os.environ, arguments.get("code")):
             log.log(notice)
-        if "script_words" in inspect.signature(function).parameters:
+        if "script_words" in signature_of(function).parameters:
             arguments["script_words"] = script_words
         elif script_words and "overrides" in arguments:
             arguments["overrides"] = [*arguments["overrides"], script.arguments_override(script_words)]
         elif script_words:
             raise UsageError(f"{name} takes no arguments after --; write them into the experiment as script.arguments")
         for parameter, value in (("log", log), ("command_line", command_line)):
-            if parameter in inspect.signature(function).parameters:
+            if parameter in signature_of(function).parameters:
                 arguments[parameter] = value
         with degan_wording():
             return function(**arguments)

@@ -1,7 +1,5 @@
 """`degan --docs [PAGE]`: print a page of the documentation, for users without a source checkout."""
 
-from __future__ import annotations
-
 from degan import HOME
 from degan.errors import UsageError
 

@@ -1,7 +1,5 @@
 """Turns Ctrl-C, SIGTERM and a closed terminal into a counter to poll, instead of an asynchronous exception."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

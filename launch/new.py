@@ -1,7 +1,5 @@
 """`degan new [NAME]`: checks its options, has `degan.planning` plan the experiment, and writes it into this folder."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

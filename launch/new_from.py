@@ -1,7 +1,5 @@
 """`degan new --from RUN`: the options of a plan that fine-tunes an earlier GAN, and so must keep its networks."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, NamedTuple

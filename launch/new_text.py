@@ -4,8 +4,6 @@ A line `#key: value` has the value that the run will use, be it a default or fit
 changes it by removing the `#`. A line that begins with `# ` is a plain comment.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The options of the launcher's commands. Each `dest` is a parameter of the command's function."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, ArgumentTypeError
 
 from degan.settings import code_option

@@ -1,7 +1,5 @@
 """The log of a launcher command, with `--quiet` and `--log-json`. `degan.utils.logs` defines the kinds of lines."""
 
-from __future__ import annotations
-
 from degan.utils.logs import LEVELS, JsonLines, Log, TerminalHandler
 
 

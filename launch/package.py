@@ -1,7 +1,5 @@
 """Archives this degan's packages, for hosts and images that have its dependencies but not degan itself."""
 
-from __future__ import annotations
-
 import functools
 import gzip
 import importlib.metadata

@@ -6,8 +6,6 @@ worker whose machine is gone. Whoever lacks the newest checkpoint joins the othe
 Invariants: some worker has the checkpoint with the most work. No worker's folder is deleted, or given to two workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Subprocess helpers: `run` waits for a command's result, and `start` returns a process to watch and stop."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import os

@@ -1,7 +1,5 @@
 """What a run's workers need from any launcher. `launch.local.plan.needs_of` derives it from the settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

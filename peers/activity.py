@@ -4,8 +4,6 @@ The thread notes both wherever they happen, so the record belongs to the thread,
 `peers.membership.hangs` acts on it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -16,8 +16,6 @@ Invariants: a round waits for live neighbours, and for a dead one only until its
 restarted, left out or cut off copies the values and the round number from a neighbour, and continues with the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math
@@ -46,8 +44,9 @@ from peers.membership import digests
 from peers.membership.directory import DirectoryKeeper
 from peers.membership.enrolment import Contact, find_node
 from peers.membership.lifecycle import RUINED_WARNING, Lifecycle, heal
-from peers.membership.rendezvous import Policy, Start
+from peers.membership.rendezvous import Policy
 from peers.membership.sides import History
+from peers.membership.start import Start
 from peers.neighbours.averaging import OpenGraph
 from peers.neighbours.options import STALE_GOSSIP, Options
 from peers.sharded import Ranks, Status, WholeTensors

@@ -1,7 +1,5 @@
 """Checks and converts the arguments of `peers.averaging.Averaging`. Each function raises SetupError."""
 
-from __future__ import annotations
-
 import math
 import numbers
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """How the values of `peers.averaging.Averaging` are sent: the route that its arguments select."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
@@ -20,8 +18,8 @@ from peers.graphs.graph import Graph
 from peers.membership.join import Give, Take, take_nothing
 from peers.membership.lease import LeaseKeeper
 from peers.membership.link_check import check_link
-from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
+from peers.membership.start import Start
 from peers.neighbours.averaging import GraphAverage
 from peers.neighbours.options import Options
 from peers.rules.outer import OuterStep

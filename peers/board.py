@@ -14,8 +14,6 @@ A board belongs to one incarnation, and nothing notifies its readers. The caller
 Invariant: a post is read completely, with the expected vectors and fingerprint, or not at all.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -5,8 +5,6 @@ names its size in the metadata that accompanies the values. The format is Messag
 the raw bytes of arrays and tensors. Nothing is unpickled, and torch is used only if the user has imported it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any

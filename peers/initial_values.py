@@ -16,7 +16,7 @@ from peers.codecs.base import Codec
 from peers.errors import LeaseExpiredError, SetupError, StalledError
 from peers.membership.digests import digest_of
 from peers.membership.lease import live_leases
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.wording import names
 
 DIGEST, CONSTANTS, VALUES = "initial", "constants", "values"

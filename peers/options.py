@@ -1,7 +1,5 @@
 """The options that all communication patterns share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 # The models drift apart while a pass by the clock is in overtime, so after so many passes a worker waits instead.

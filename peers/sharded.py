@@ -9,8 +9,6 @@ admit a joiner in its own round, and judge only a part of the weights.
 Invariants: the values are those of the unsharded model. After each call all ranks have the same `Status`, or all raise.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 from collections import Counter

@@ -4,8 +4,6 @@ Running statistics must not take an outer step or a stale correction, which coul
 rounds see the shared values in their place, and only the final mean includes each worker's own.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -22,7 +20,7 @@ from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.membership.join import Give, Take, take_nothing
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.rules.outer import OuterStep
 from peers.session.pass_clock import PassClock
 from peers.types import Slice

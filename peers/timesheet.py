@@ -4,8 +4,6 @@ Invariant: every moment is charged to exactly one entry, the innermost, so the e
 An entry that is not in `WORK` is a cause of waiting; `Roster.awaiting` adds those that name a peer.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator

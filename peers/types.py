@@ -1,7 +1,5 @@
 """The value types that the layers of this package share."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Annotated, Any, NamedTuple

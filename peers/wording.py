@@ -8,8 +8,6 @@ differently, for example in a settings file, supplies its own names, and its own
         ...
 """
 
-from __future__ import annotations
-
 import contextlib
 import string
 from collections.abc import Collection, Iterator, Mapping

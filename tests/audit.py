@@ -1,7 +1,5 @@
 """`make audit`: look up this environment's libraries in the database of known vulnerabilities, with pip-audit."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Settings of the test session, and its Redis servers."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import fcntl

@@ -7,8 +7,6 @@ Each stage's result and log are stored in `build/release`. The same command cont
 failure: it skips the stages that have passed with the same files, and runs the others from their beginning.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

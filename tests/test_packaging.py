@@ -1,7 +1,5 @@
 """The installed package: built from its own source archive, in a fresh environment, beside a person's files."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

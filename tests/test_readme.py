@@ -1,7 +1,5 @@
 """What README promises: the demo, a site's gain, and a classifier from the real pretrained weights."""
 
-from __future__ import annotations
-
 import csv
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Rules for all source files: docstrings, no unpickling, evaluation or shell, and where devices are handled."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

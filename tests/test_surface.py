@@ -1,7 +1,5 @@
 """Programs written against the last release keep working."""
 
-from __future__ import annotations
-
 import pytest
 
 from degan.algorithms import AllExchange

@@ -1,7 +1,5 @@
 """The task examples are short, run as `degan examples` writes them, and learn."""
 
-from __future__ import annotations
-
 import runpy
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 `make test-oldest` runs this file with the oldest ones.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -7,8 +7,6 @@ best mixture and the best single generator, with as many generations for each gr
 Every finished run is a line of the results file, and a run with a line is not repeated.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import sys

@@ -10,8 +10,6 @@ ratio the median of the ratios of each turn.
 The last table has the passes of three teachers one after the other, and in one pass over stacked weights (vmap).
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

@@ -6,8 +6,6 @@ Small residual networks learn MNIST at 16 x 16 pixels. Accuracies are those on 2
 by them. Every finished run is a line of the results file, and a run with a line is not repeated.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -8,8 +8,6 @@ test images of the classifier of `degan.metrics.utility`, trained on 1,200 sampl
 `--results`, so the command can be stopped and started again.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

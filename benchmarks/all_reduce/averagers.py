@@ -5,8 +5,6 @@ JSON: `average` runs a round, and `check` compares the result with the true mean
 `series WARM ROUNDS` is the last command: it runs rounds back to back, and reports their time and error.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

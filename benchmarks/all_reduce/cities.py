@@ -13,8 +13,6 @@ equal workers. The all-reduce must keep the bar, and from 40 ms on be no slower 
 are only reported. Gloo never uses TLS. Rounds under a slack can overlap, and so take less than the limit's round trip.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

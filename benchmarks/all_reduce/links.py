@@ -9,8 +9,6 @@ hivemind and torchft have virtual environments of their own: build/hivemind and 
 `--torchft` name their Pythons. A system without one is left out, which is said.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics

@@ -1,7 +1,5 @@
 """The workers of one system, as processes that average on command, so that systems can take turns round by round."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -6,8 +6,6 @@ includes the protocol, the votes and the leases: all that one node sends, a work
 that any all-reduce receives, 2 (n - 1) / n.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics

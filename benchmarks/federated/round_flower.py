@@ -4,8 +4,6 @@ round_flower.py PORT server CLIENTS ROUNDS VALUES OUT
 round_flower.py PORT client
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

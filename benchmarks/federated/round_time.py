@@ -8,8 +8,6 @@ runs. Flower needs other versions of numpy and protobuf, so it has its own envir
 A figure is the median over the rounds of a run and then over the turns; a ratio is the median of the turns' ratios.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

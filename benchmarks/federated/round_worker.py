@@ -1,7 +1,5 @@
 """One degan worker of `round_time.py`: it takes part in federated rounds in which nobody trains."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

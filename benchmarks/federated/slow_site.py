@@ -4,8 +4,6 @@ The arena simulates the time, so the results do not depend on the machine's load
 the last ten of twenty rounds, on 360 held-out digits.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

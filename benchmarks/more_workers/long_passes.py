@@ -7,8 +7,6 @@ The workers are simulated, with the product's step, rule and codec. They train o
 and share their discriminator. The lone worker takes three times the steps of each of the four.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections import defaultdict
 from pathlib import Path

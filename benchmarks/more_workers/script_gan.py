@@ -6,8 +6,6 @@ The workers are real processes. The distance is the Frechet distance of samples 
 of a small classifier. Every finished run is a line of the results file, and a run with a line is not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import sys

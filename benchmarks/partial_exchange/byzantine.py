@@ -13,8 +13,6 @@ The bar (only for finished cells): with a robust rule and the gate, one byzantin
 quarter of the clean mean's distance more.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

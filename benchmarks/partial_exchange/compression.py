@@ -8,8 +8,6 @@ the bytes that are missing, and two workers pay with the time of compressing and
 which both are equal it pays, if the processors have nothing else to do.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -11,8 +11,6 @@ The variants take turns:
 `shipped` says who sums at this size, if the pool has threads.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics

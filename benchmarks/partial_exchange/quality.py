@@ -16,8 +16,6 @@ times that of the synchronous full exchange (on CIFAR-10 1.10), and one that sen
 the DCGAN. The distance of a run is its worst worker's, that of a setting the median over the seeds.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -8,8 +8,6 @@ synchronous full exchange. Of the settings of a kind that send the same, the bes
 a dashed line.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -4,8 +4,6 @@ The workers are those of `python -m degan.worker`, each a process of its own wit
 fork saves only the seconds that a new Python needs to load torch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

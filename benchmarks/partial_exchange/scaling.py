@@ -14,8 +14,6 @@ residuals:
 The bytes and the CPU time are those of one worker and one round.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -12,8 +12,6 @@ The model is the mnist experiment's. With `--model dcgan` a step is tens of mill
 share of two cores that four workers fill shows most; that is the harder case.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

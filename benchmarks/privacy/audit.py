@@ -7,8 +7,6 @@
 data or not; the audit reads every release of the classifier's schedule, and estimates mu from its best test.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import math

@@ -6,8 +6,6 @@ FOLDER has train/CLASS and test/CLASS. The workers overfit MLPs to the first 160
 Every finished run is a line of the results file, so the benchmark can be stopped and started again.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

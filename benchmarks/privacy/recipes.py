@@ -8,8 +8,6 @@ simulated in one process, each with its own classes, and keep no ledger. The noi
 Utility is the accuracy on real test images of a small network that has been trained on samples alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

@@ -8,8 +8,6 @@ take plain and secure rounds. Flower runs its own workflow and client mod in one
 which a busy machine changes least; each is the median of the ratios of neighbouring turns.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -5,8 +5,6 @@
 FOLDER has train/CLASS/*.jpg and test/CLASS/*.jpg. The output is a Markdown table.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

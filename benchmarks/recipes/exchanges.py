@@ -4,8 +4,6 @@ python -m benchmarks.recipes.exchanges drawings --data DIR    on MNIST, by the c
 python -m benchmarks.recipes.exchanges photos --data DIR      on class folders, by the DINOv2 metrics
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Callable

@@ -7,8 +7,6 @@ The images are random, in ten classes. `host` is the time in which the training 
 is free. `waits` are the operators that make the host wait for the device. On a CPU there is only the eager step.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

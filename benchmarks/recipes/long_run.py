@@ -8,8 +8,6 @@ its training images above a test image; 0.5 means that it has memorised nothing.
 augmented images. The steps are counted, so a run repeats bitwise on one kind of processor.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -6,8 +6,6 @@ Simulated workers train with the recipe at constant rates. From one state they c
 the last worker has lost its discriminator. The working weights are measured too, because the EMA would hide a dip.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

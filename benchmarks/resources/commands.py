@@ -7,8 +7,6 @@ pretrained weights at first, so `new` and the first evaluation pay for all that 
 step without an evaluation. The CPU time is that of the command and of the processes that it has waited for.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import shutil

@@ -5,8 +5,6 @@ bytes in float32. A worker's is its peak resident memory above the imports, from
 That of Redis is the peak of `used_memory` above an idle server's. It needs 10 GB of memory and 25 GB of disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

@@ -7,8 +7,6 @@ time of the pass itself, once the slack is used up. With `mode.slack=0` in the s
 The model is small by default, so that the figure shows the link, and not the disk that the checkpoints are written to.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import copy

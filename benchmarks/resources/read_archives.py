@@ -1,7 +1,5 @@
 """CPU time and memory of zip, tar and Parquet files against their folder."""
 
-from __future__ import annotations
-
 import argparse
 import functools
 import io

@@ -7,8 +7,6 @@ Blocked time is the wall time between two passes without the waits for peers; th
 Each pass lasts at least `--pass-s`, as if a GPU computed it. `--against DIR` also runs another checkout of degan.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

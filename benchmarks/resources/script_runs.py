@@ -1,7 +1,5 @@
 """A script with GPT-2's shapes and AdamW, run plainly or by workers that have a Redis each."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -9,8 +9,6 @@ Redis servers and the launcher included, while all workers train: the largest of
 set size (PSS), in which a page that n processes share counts for each with an n-th.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import subprocess

@@ -7,8 +7,6 @@ On the simulated device the host also does the device's share of the work, and b
 The CPU time is that of the script's thread and the worker's between two steps. A busy machine changes it less.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics

@@ -19,8 +19,6 @@ torchft and hivemind have virtual environments of their own: build/torchft and b
 `--hivemind` name their Pythons. A system without one is left out, which is said.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """The tables of the stored runs of `benchmarks.streaming.goodput`: `python -m benchmarks.streaming.goodput_tables`."""
 
-from __future__ import annotations
-
 import argparse
 import statistics
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ for each event, with the time `s` on the machine's monotonic clock:
     digest         of the final weights
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

@@ -3,8 +3,6 @@
 Every finished run is a line of the results file, and a run with a line is not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """The classifier distance of generated digits."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

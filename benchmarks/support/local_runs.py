@@ -1,7 +1,5 @@
 """Training by `degan local`, and the output of commands on its run."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -12,8 +12,6 @@ The switch is the kernel's bridge, which adds no delay. Between distant hosts it
 and each host's `Link` has its own delay and loss, or is silent. Both can change while connections are open.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import dataclasses

@@ -5,8 +5,6 @@ seconds, and ends a given time later. The work of a worker in between is read fr
 started sooner does not count for more.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

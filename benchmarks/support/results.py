@@ -1,7 +1,5 @@
 """Stored runs, and their medians over seeds."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Callable, Sequence

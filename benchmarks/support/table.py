@@ -1,7 +1,5 @@
 """The output of a benchmark: tables for people, a last line of JSON, and an exit status for a missed bar."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ NeurIPS 2022; data of Janosi et al., "Heart Disease", UCI Machine Learning Repos
 13 features and the diagnosis.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -8,8 +8,6 @@ intervals are the verdict's (`difference_intervals`). The metrics are quick vers
 they are checked first. The baseline is the same interval with every image taken for a patient.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

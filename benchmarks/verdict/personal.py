@@ -15,8 +15,6 @@ To measure the rule of another checkout, run the benchmark there, with `--rule N
 The table has a column for each rule in that file.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The metrics and verdicts of a run's checkpoints: the part of `degan evaluate` that loads torch."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

@@ -4,8 +4,6 @@ The output is a self-contained page, the tables as Markdown, or everything as JS
 `degan.reports.pages.compare_data` documents the comparison. The command imports no torch, so it starts quickly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -4,8 +4,6 @@ degan completion bash > ~/.local/share/bash-completion/completions/degan
 degan completion zsh >> ~/.zshrc
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import re

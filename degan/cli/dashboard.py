@@ -1,7 +1,5 @@
 """`degan dashboard`: the server of `launch.dashboard`, which also follows the queues of studies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

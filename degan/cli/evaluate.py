@@ -1,7 +1,5 @@
 """`degan evaluate RUN`: measure the newest checkpoints of a run, with the run's own metrics."""
 
-from __future__ import annotations
-
 import sys
 
 from degan import user_code

@@ -4,8 +4,6 @@ The choice depends on the run's dataset digests and per-image digests, not on th
 Other data than the training's is scaled as in the training, and its classes are matched with the model's by name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple

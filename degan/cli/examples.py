@@ -1,7 +1,5 @@
 """`degan examples [DIR]`: copy the documentation's examples, for users without a source checkout."""
 
-from __future__ import annotations
-
 import ast
 import shutil
 from pathlib import Path

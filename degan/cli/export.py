@@ -10,8 +10,6 @@ The file is reloaded, and gets its final name only if its outputs match the netw
 Its metadata describes it (`degan.storage.artifacts.description`), and `FILE.md` next to it is its model card.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from pathlib import Path

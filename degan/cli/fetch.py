@@ -1,7 +1,5 @@
 """`degan fetch`: download pretrained weights to the cache, before a run or for an offline site."""
 
-from __future__ import annotations
-
 import re
 
 from degan.errors import UsageError

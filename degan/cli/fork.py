@@ -1,7 +1,5 @@
 """`degan fork`: its command line. The help loads no torch."""
 
-from __future__ import annotations
-
 from degan.utils import console
 from degan.utils.logs import Log
 

@@ -7,8 +7,6 @@ Invariants: the original is only read. The new folder appears atomically. A fork
 the original did, wherever a resume does.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

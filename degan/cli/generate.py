@@ -7,8 +7,6 @@ Images are uint8, or in the units of training images with more than 8 bits.
 For a conditional run, the array and the folder include labels. `--dataset` writes class folders and a dataset card.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

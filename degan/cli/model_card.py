@@ -5,8 +5,6 @@ that the run has recorded for this very model. The card is shared with the file,
 site name; with `privacy.epsilon` it has no metrics either.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

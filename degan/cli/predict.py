@@ -3,8 +3,6 @@
 The exit code is 0 if any sample has a prediction. Files without a prediction are listed on stderr.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

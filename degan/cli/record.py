@@ -3,8 +3,6 @@
 The workers write it with `run.record: true`, and always when they have joined a study by an invitation.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

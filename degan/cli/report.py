@@ -1,7 +1,5 @@
 """A run folder as one HTML page: `degan report RUN` writes RUN/report.html. The command loads no torch."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 `launch.status` reads a folder or queries the nodes, and `degan.features.study` adds the sites and the queue of a study.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """Streams the arrays of an .npz or .npy file row by row, so that the file may be larger than memory."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import zipfile

@@ -1,7 +1,5 @@
 """A source is one split of a dataset: samples in [-1, 1] by index, their labels, and the class names."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import math

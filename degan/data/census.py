@@ -4,8 +4,6 @@ An experiment's settings may leave out images, hide a label list, or name other 
 privacy must not depend on that, so it is derived from this second reading (`degan.features.privacy.units`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Converts an image from its embedded ICC profile to sRGB, as a viewer does. An image without one is taken for sRGB."""
 
-from __future__ import annotations
-
 import functools
 import io
 import itertools

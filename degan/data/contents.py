@@ -1,7 +1,5 @@
 """Computes the `ContentDigests` of a dataset from its sources, and those of a script from its data folder."""
 
-from __future__ import annotations
-
 import os
 import platform
 import sys

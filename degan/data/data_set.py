@@ -1,7 +1,5 @@
 """A dataset: its splits, and the information from which its summary is built."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The summary of a dataset, for the log, the dry run, the doctor, checkpoints and the report."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

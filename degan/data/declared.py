@@ -5,8 +5,6 @@ case, spaces, dashes, underscores and the spelling of a decimal number. Samples 
 counted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The 1,797 greyscale 8 x 8 images of digits that ship with scikit-learn."""
 
-from __future__ import annotations
-
 import importlib.util
 import math
 import string

@@ -1,7 +1,5 @@
 """What a reader discards of the images that it uses: their margins, a channel, or colour. Each loss is a warning."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from PIL import Image, TiffImagePlugin

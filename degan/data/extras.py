@@ -1,7 +1,5 @@
 """Lazy imports of the libraries in the extras `medical` and `heic`."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 from typing import Any

@@ -8,8 +8,6 @@ dataset is gigabytes of text that take about a minute to parse, so the pixels ar
 Source: Caldas et al., "LEAF: A Benchmark for Federated Settings" (2018, arXiv:1812.01097), and its released code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

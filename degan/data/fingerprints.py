@@ -5,8 +5,6 @@ RGB, an opaque alpha channel, 8 bits stretched to 16, flips and quarter turns. A
 each of its three planes, so it matches its slices in other files, and itself under another `data.plane`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 import msgspec

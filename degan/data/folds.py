@@ -13,8 +13,6 @@ Patients are assigned greedily, largest first, each to the fold where its classe
 patient affects another's fold.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """The formats of a model's training images: what `degan.data.scaling` needs to scale other formats in the same way."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The record lies in `data.root`, and has each file's path and size. So it does no
 the root, nor to a sample that the user has moved or replaced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Collects the guesses made while reading the data, and the settings that would replace them."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -4,8 +4,6 @@
 fields. A resumed run finds its samples again by name, or by content if files were renamed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import defaultdict

@@ -5,8 +5,6 @@ choice depends neither on the disk's order nor on a seed. Samples that a run has
 samples follow their group.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence

@@ -5,8 +5,6 @@ with a checkpoint that equals the file. It searches the run folder that contains
 run folder, and `data.earlier_runs`. If that run was a warm start too, the search continues with its initial weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -16,8 +16,6 @@ Source: Harper and Konstan, "The MovieLens Datasets: History and Context" (2015)
 but is fixed; decentralizepy redraws it in each process.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ The same name has different bytes on different file systems: macOS stores an acc
 stores what was typed (mostly NFC), and an old archive may have Latin-1 bytes, which are not valid UTF-8.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Sequence
 from pathlib import Path

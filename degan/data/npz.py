@@ -5,8 +5,6 @@ Images are (n, H, W), (n, H, W, 3), or volumes (n, D, H, W), whose slices are th
 `class_names`, as `degan generate` writes it, names the labels. Other arrays are columns (`npz_arrays`).
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

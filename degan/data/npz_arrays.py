@@ -4,8 +4,6 @@ A key is a word for images or labels, or any other name, optionally combined wit
 `y_test`, `val_patient_id`. An array with one value per image is a column, as in a label list.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Builds the census of an .npz file (`degan.data.census`)."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path

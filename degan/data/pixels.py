@@ -10,8 +10,6 @@ range is chosen over all files in the training and test sets, never per image:
 `data.window` replaces this rule. The lower end becomes -1 and the upper end 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gaussian mixtures in the plane, with equally many points per mode. A point's label is its mode."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from degan.data.base import PointSource

@@ -1,7 +1,5 @@
 """All samples of a dataset in one pool, each with a digest. Folds and test-only sites split this pool again."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Sequence
 

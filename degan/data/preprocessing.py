@@ -4,8 +4,6 @@ Training infers some of this from the whole dataset, such as the range of 16-bit
 inferred, so a prediction never depends on the other input files. What a run did not record stays unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Finds the random generators that a custom dataset holds, such as a `np.random.default_rng()` in a transform."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import random

@@ -12,8 +12,6 @@ The choice depends on the model and on the file's header, never on the values or
 differ from the training's, `remarks` says why.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The position is therefore two integers, and a resumed worker continues with exac
 stopped worker would have taken next.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from typing import Protocol

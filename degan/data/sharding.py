@@ -13,8 +13,6 @@ and together they cover all samples. Exceptions:
 So the sum of the shards' sizes may be more than the number of samples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -4,8 +4,6 @@ A download goes to a temporary folder under `data.root`, and the files are moved
 process that dies halfway therefore leaves no truncated file that looks valid.
 """
 
-from __future__ import annotations
-
 import os
 import string
 import tempfile

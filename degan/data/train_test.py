@@ -13,8 +13,6 @@ says so. Samples are compared by the digests of their content.
 Stored runs depend on each reader's details, so these are the fields of `SplitRules`, and must never change.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence

@@ -4,8 +4,6 @@ Training maps a window of the values to -1..1, and `Units.restore` is the invers
 holds for all its images. The ranges in which 8-bit images are commonly stored, such as floats from 0 to 1, are none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Literal
 

@@ -5,8 +5,6 @@ The records of earlier runs decide (`degan.data.lineage`). A site that has no re
 unless `run.test_sites` declares that the model has never seen this site's data.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The fraction is held out by patient, like the test set (`degan.data.holdout`). A
 that has been trained on never becomes a validation sample, even after resuming with more data or after a warm start.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 import msgspec

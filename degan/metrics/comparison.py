@@ -1,7 +1,5 @@
 """Compares two models on the same cases by the primary metric: their values, and the interval of the difference."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

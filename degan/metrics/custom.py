@@ -3,8 +3,6 @@
 The primary metric, which ranks models, is the first custom metric; with no custom or built-in metric, it is the loss.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

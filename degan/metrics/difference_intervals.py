@@ -13,8 +13,6 @@ Where several workers answer one question, one of them would often differ by cha
 its interval also excludes zero at the confidence for all of them together (Bonferroni's correction).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

@@ -5,8 +5,6 @@ metrics", NeurIPS 2023 (its use for distances). Departures, for speed on CPUs: t
 and small images at half the resolution. So the values are comparable with each other, and not with those of papers.
 """
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 

@@ -6,8 +6,6 @@ nearest neighbour, relative to that for as many real images. A distance rewards 
 `degan.metrics.copies` shows.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -3,8 +3,6 @@
 No direction is guessed. A stored run keeps the directions that it has recorded.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -6,8 +6,6 @@ baseline, computed on real training samples. The number of generated samples is 
 Frechet distance decreases with that number.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

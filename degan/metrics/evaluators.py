@@ -1,7 +1,5 @@
 """Chooses the evaluator for an experiment, and measures a learner's utility."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -10,8 +10,6 @@ Training is deterministic on one kind of machine: it uses a fixed seed and one C
 process trains while the others wait.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

@@ -13,8 +13,6 @@ measure of generated images, Heusel et al., "GANs Trained by a Two Time-Scale Up
 Local Nash Equilibrium", 2017, equation 6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -6,8 +6,6 @@ does not grow with the number of images; those of the training set are cached on
 Source: Karras et al., "Training Generative Adversarial Networks with Limited Data", NeurIPS 2020.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -1,7 +1,5 @@
 """Whether a dataset is large enough for the utility and the verdict. Checked before training starts."""
 
-from __future__ import annotations
-
 from degan.data.dataset_summary import DatasetSummary
 from degan.errors import DataError
 from degan.settings.schema.experiment import Experiment

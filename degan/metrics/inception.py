@@ -6,8 +6,6 @@ pytorch-fid, or weights-inception-2015-12-05-6726825d.pth of torch-fidelity, whi
 without unpickling objects.
 """
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -10,8 +10,6 @@ Source for proportions: Korn and Graubard, "Confidence Intervals for Proportions
 Counts Estimated from Survey Data" (1998), for the effective number of cases.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

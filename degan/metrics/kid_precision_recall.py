@@ -21,8 +21,6 @@ Proximity is the complement precision of Khayatkhoei and AbdAlmageed, ICML 2023.
 Departures: KID is over all samples at once, not averaged over subsets. Proximity does not count repeated samples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -7,8 +7,6 @@ classifier, so its errors affect real and generated samples alike.
 The metrics on DINOv2's features share one search for nearest images, and are in `degan.metrics.dinov2_metrics`.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import cached_property

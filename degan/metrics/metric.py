@@ -1,7 +1,5 @@
 """A measured value, and the score by which models are ranked."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -12,8 +12,6 @@ Comparing all windows with all images would take too long. So the search has thr
 3. Only these get the exact distance.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -9,8 +9,6 @@ of cases other than the batches. The model still sees each case once, in a batch
   attribute or through a hook.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -5,8 +5,6 @@ ratio needs no held-out images, which a leak would spoil, and no network, so a w
 finds rescaled and recompressed copies, in any brightness and contrast, but not mirrored or cropped ones.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -7,8 +7,6 @@
 | `BatchMean` | the substitute for a `WholeSet` whose cases do not fit into one call | no |
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The monitor, `degan evaluate`, the verdict and the arena all call `TaskEvaluator
 whole test set of its data, or `run.evaluate_samples` samples of it, regardless of its shard.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -8,8 +8,6 @@ All random numbers come from the `seed` argument. The global generators are neit
 never affects training in the same process.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The utility of a conditional generator for one worker: `degan.metrics.utility` on its samples and its real data."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -10,8 +10,6 @@
 For a confidence interval, evaluation starts at step 2, because one value for each case needs no resampling.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import warnings

@@ -3,8 +3,6 @@
 A variant that no longer exists becomes the nearest one that does, and a resumed run says which.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Any

@@ -3,8 +3,6 @@
 A key that is renamed gets a row here, so that every run folder stays readable.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 # Keys of stats.jsonl, old to new.

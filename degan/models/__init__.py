@@ -6,8 +6,6 @@ logits in a form of `degan.models.logits`.
 Layers are named and initialised in a fixed order, so the same seed gives the same weights.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, get_args, get_type_hints

@@ -7,8 +7,6 @@ Source: He et al., "Deep Residual Learning for Image Recognition" (CVPR 2016). D
 stages, because the early ones transfer better to images that are unlike ImageNet's.
 """
 
-from __future__ import annotations
-
 import copy
 
 import torch

@@ -1,7 +1,5 @@
 """A mixture of generators as one generator: each sample comes from a member that has been trained on its class."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 

@@ -18,8 +18,6 @@ Its statistics belong to the exact weights used for sampling, even after a long 
 Source: Brock et al., BigGAN, ICLR 2019, for statistics that are computed after training ("standing statistics").
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Callable

@@ -25,8 +25,6 @@ Layers are named and initialised in a fixed order, so the same seed gives the sa
   equation 4. The factors start as in decentralizepy, whose network has no mean and no biases.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Amplifies colour differences, which are small compared with brightness but often distinguish two classes."""
 
-from __future__ import annotations
-
 import torch
 
 CHROMA_GAIN = 4.0

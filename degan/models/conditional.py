@@ -14,8 +14,6 @@ Miyato and Koyama, "cGANs with Projection Discriminator", ICLR 2018 (arXiv:1802.
 discriminator.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Builds the user's networks, and tries them on two samples before training starts."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Sequence

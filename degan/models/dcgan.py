@@ -9,8 +9,6 @@ inputs, which avoids a checkerboard; the authors' own Torch code has the same ke
 BatchNorm has no bias, because BatchNorm would subtract the bias.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

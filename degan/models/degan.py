@@ -11,8 +11,6 @@ here strided ones are padded evenly, and only the 2 x 2 one, which has no even p
 to the right as TensorFlow does.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

@@ -11,8 +11,6 @@ sample have in common.
 Source: Friedman, "Regularized Discriminant Analysis" (JASA 1989), for the shrinkage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

@@ -16,8 +16,6 @@ Both corrections are forward hooks, so checkpoints keep their names, and `remove
 A custom loss gets the outputs as they are. Its graph shows whether it mistakes probabilities for logits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import itertools

@@ -4,8 +4,6 @@ The training mode and `requires_grad` are restored per module and per tensor: an
 `eval()` and freeze some layers, while the rest trains.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Each equals its plain form up to rounding, but for the border of `high_pass`.
 """
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 

@@ -5,8 +5,6 @@ after the weights, the kind of device and the pixels. Without a usable cache fol
 A network also caches each image's features in memory, for batches that regroup known images.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

@@ -6,8 +6,6 @@
 | labels | one of `degan.models.conditional.ENCODINGS`, if `forward` has a second parameter |
 """
 
-from __future__ import annotations
-
 import inspect
 import itertools
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ a network would train again with frozen BatchNorm and without dropout. So each l
 an attribute that survives copies, and gets it back when it becomes part of another run's network.
 """
 
-from __future__ import annotations
-
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.dropout import _DropoutNd

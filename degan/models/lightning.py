@@ -14,8 +14,6 @@ that is ignored gets a warning: when the network is built, or in the trial of th
 or `classifier` that needs more than this is refused, and so is a hook that replaces a part of the training step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dis
 import inspect

@@ -8,8 +8,6 @@
 A tensor with several channels in a list is refused, because many discriminators list their features with their logits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -9,8 +9,6 @@ which takes these networks from PyTorch-GAN. For one channel of 32 x 32 pixels t
 * The discriminator normalises after dropout, so its running statistics see the dropped maps.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

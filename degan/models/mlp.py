@@ -14,8 +14,6 @@ for images, 128 and 256 for points); the discriminator returns logits, since the
 loss; weights are uniform as in torch, with the formula written out here.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -4,8 +4,6 @@ Only safetensors are read, so nothing is unpickled. The weights that degan names
 have a known digest. A download is checked before it is stored. A site without internet needs only a copy of the folder.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Sequence

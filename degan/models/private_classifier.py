@@ -1,7 +1,5 @@
 """The network of the private classifier: a linear layer on frozen features that are centred and L2-normalised."""
 
-from __future__ import annotations
-
 import math
 
 import torch

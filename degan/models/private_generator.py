@@ -1,7 +1,5 @@
 """The private generator's network: a Gaussian for each class samples a coarse image, and three layers sharpen it."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 import torch.nn.functional as F

@@ -10,8 +10,6 @@ Training for High-fidelity Few-shot Image Synthesis", ICLR 2021. Departures: the
 statistics would differ between sites; the generator has no gated linear units, which cost twice as much.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -10,8 +10,6 @@ Source: Sauer et al., "Projected GANs Converge Faster", NeurIPS 2021. Departures
 an EfficientNet, by default three scales and not four, images at their own size, no 3 x 3 convolutions in the mixing.
 """
 
-from __future__ import annotations
-
 import functools
 
 import torch

@@ -10,8 +10,6 @@ resolutions have up to 16 times as many.
 Departure: 64 x 64 pixels are not in the paper; the rule is that of 128 x 128.
 """
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 from torch import nn

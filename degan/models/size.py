@@ -1,7 +1,5 @@
 """Checks the memory that networks for large images need, before they are built."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import torch

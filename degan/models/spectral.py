@@ -12,8 +12,6 @@ Both `torch.nn.utils.parametrizations.spectral_norm` and the older hook are cove
 parameters, which may be averaged.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

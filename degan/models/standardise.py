@@ -1,7 +1,5 @@
 """`degan.Standardise`: a layer that scales its inputs by their mean and standard deviation over all sites."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import nn

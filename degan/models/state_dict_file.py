@@ -1,7 +1,5 @@
 """Reads a state dict that another program has saved, without unpickling objects."""
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 

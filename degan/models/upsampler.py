@@ -8,8 +8,6 @@ Sources: Denton et al., "Deep Generative Image Models using a Laplacian Pyramid 
 Chai et al., "Any-resolution Training for High-resolution Image Synthesis", ECCV 2022, for the training on crops.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

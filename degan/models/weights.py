@@ -1,7 +1,5 @@
 """Initial weights, drawn explicitly, module by module in order, so that one seed gives one network."""
 
-from __future__ import annotations
-
 import math
 
 from torch import nn

@@ -17,8 +17,6 @@ for `mustangs`. Departures from the released code: mutated learning rates reach 
 are the adjacent cells, each cell has random numbers of its own, and mustangs draws a loss for each batch.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 

@@ -27,8 +27,6 @@ is a derangement; the optimiser state moves with a discriminator unless `swap_op
 AsynDGAN (Chang et al., CVPR 2020), where each site sends the leader its labels; here it picks from a pool instead.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

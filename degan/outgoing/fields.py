@@ -10,8 +10,6 @@ A `notice` quotes only the `hello` and the `lease` of two workers.
 To send a new field, add it here, and name it in the description of its kind (`degan.outgoing.policy`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The kinds of messages and files of plain training; see `degan.outgoing.policy`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, get_args

@@ -16,8 +16,6 @@ To send something new, declare its kind, with what happens to it in a run with n
 refuses it until that list has it. `degan.outgoing.fields` lists the fields within structured messages.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -8,8 +8,6 @@
 | `def anwser(self, asked)`, `local_step = 100` | nothing reads the name, and the base class has a very similar one |
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """The assignments in the body of a class, with the types and the values that their source spells out."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal, NamedTuple

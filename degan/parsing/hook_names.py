@@ -3,8 +3,6 @@
 The file is parsed, not run. A top-level name of a hook is that hook, unless `ordinary_names` exempts it.
 """
 
-from __future__ import annotations
-
 import ast
 import symtable
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """The files beside a `--code` file that it imports."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

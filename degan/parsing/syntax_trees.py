@@ -1,7 +1,5 @@
 """Python files as syntax trees: their classes are found without running anything, so no library is loaded."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

@@ -3,8 +3,6 @@
 The file is parsed, not run. A name is used if it is reachable from a hook, an algorithm or a top-level statement.
 """
 
-from __future__ import annotations
-
 import ast
 import difflib
 from collections.abc import Iterable, Iterator, Mapping, Set

@@ -1,7 +1,5 @@
 """A plan while it is made: its inputs, and the settings and the lines for the user so far."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

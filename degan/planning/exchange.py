@@ -1,7 +1,5 @@
 """Fits a plan's parts, slack and route to the measured step and links, by the arithmetic of `links`."""
 
-from __future__ import annotations
-
 import math
 
 from degan.errors import SettingsError

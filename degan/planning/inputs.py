@@ -1,7 +1,5 @@
 """A plan, and what it is made from: the user's options, the dataset and the machine."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 

@@ -6,8 +6,6 @@ So it may for the cheapest evaluation of all, which stays even if it overruns: e
 A recipe's run ends by the clock where its mode allows that, so it keeps its time with other networks or a busy machine.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

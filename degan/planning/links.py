@@ -10,8 +10,6 @@ The delay costs quality (`benchmarks.streaming.quality`), so the slack is never 
 A GAN's recipe has its own rule, `for_recipe`, which also takes the hosts' speeds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple

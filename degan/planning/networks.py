@@ -4,8 +4,6 @@ The measured runs take minutes, on CPUs (benchmarks/recipes/README.md). The thre
 extend them by rules of thumb.
 """
 
-from __future__ import annotations
-
 import math
 
 from degan.planning import exchange

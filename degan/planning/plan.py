@@ -4,8 +4,6 @@ workers (team) -> the file without data (template) -> size, width, batch (networ
 -> steps, evaluations (length) -> what the user must check (summary)
 """
 
-from __future__ import annotations
-
 from degan.errors import UsageError
 from degan.planning import exchange, length, networks, pretrained, summary, team, template
 from degan.planning.draft import Draft

@@ -1,7 +1,5 @@
 """Plans the models that come from sums of pretrained features: the classifier, and those with differential privacy."""
 
-from __future__ import annotations
-
 import math
 import statistics
 

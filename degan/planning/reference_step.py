@@ -5,8 +5,6 @@ generator, which needs neither data nor pretrained weights. It is timed by the w
 programs count.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,7 +1,5 @@
 """Times a few batches and samples on this machine, for `degan.planning.inputs.Speed`."""
 
-from __future__ import annotations
-
 import functools
 import math
 import statistics

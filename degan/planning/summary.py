@@ -1,7 +1,5 @@
 """The lines of a plan that state its model, hardware and exchange."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from degan.planning import exchange

@@ -3,8 +3,6 @@
 `degan new` runs it as a process, because the launcher loads no torch. The request has `survey`'s arguments, in YAML.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

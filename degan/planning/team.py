@@ -1,7 +1,5 @@
 """How many workers a machine gets, and what each of them has of it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

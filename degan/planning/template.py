@@ -1,7 +1,5 @@
 """The experiment that the options alone give, before anything is fitted to the data or the machine."""
 
-from __future__ import annotations
-
 from degan.errors import UsageError
 from degan.planning.inputs import Options
 from degan.settings import algorithms, recipes

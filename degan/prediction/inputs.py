@@ -3,8 +3,6 @@
 An unreadable input is recorded with its reason, and the others are still predicted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

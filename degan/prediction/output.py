@@ -9,8 +9,6 @@
 If the outputs of the samples differ in shape, the .npz file has `outputs/0`, `outputs/1` and so on.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

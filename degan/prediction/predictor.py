@@ -1,7 +1,5 @@
 """Loads a model from a run or a file, and runs it on batches of samples."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Sequence

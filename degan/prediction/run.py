@@ -1,7 +1,5 @@
 """The implementation of `degan predict` and of `Run.predict`."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

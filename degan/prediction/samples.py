@@ -4,8 +4,6 @@ Whatever training infers from the dataset comes from the model's `Preprocessing`
 something that a file needs, the file is refused.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Sequence
 from pathlib import Path

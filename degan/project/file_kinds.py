@@ -1,7 +1,5 @@
 """What a file of a project is: source, configuration, a secret or data; and what git knows of it."""
 
-from __future__ import annotations
-
 import mimetypes
 import os
 import re

@@ -13,8 +13,6 @@ what git tracks. These extras never cause an error: one that may be secret or da
 left out.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import fnmatch

@@ -3,8 +3,6 @@
 A project that needs more than the modules beside its main file has a `LAYOUT` file, which is uploaded like any other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -3,8 +3,6 @@
 A symptom of the training takes precedence. Otherwise the worst worker's curve of the primary metric decides.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Literal, NamedTuple

@@ -3,8 +3,6 @@
 A plain string is a note, in which `backticks` mark code. All text is escaped, except for charts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """Charts of the workers' values over steps and over time: one curve per worker, or a band for many."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The first sentence about a run whose workers each lack classes, for its report and the launcher's summary."""
 
-from __future__ import annotations
-
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Shards

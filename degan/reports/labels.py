@@ -1,7 +1,5 @@
 """The labels for workers and steps on the pages. A study uses its site names, and "round" in modes with rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 A small matrix prints its values. A large one shows them as tooltips, and a very large one merges adjacent cells.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

@@ -5,8 +5,6 @@ and its content security policy forbids both. The templates escape all arguments
 escape their own text.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import re

@@ -4,8 +4,6 @@ Styling is left to CSS: the classes `c0` to `c7` set a series' colour and `d0` t
 distinct styles. Light and dark pages differ only in the style sheet.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Formatting of numbers and metric names for pages and tables."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

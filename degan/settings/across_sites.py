@@ -4,8 +4,6 @@ Test sites have the last worker numbers, and `Experiment.workers` does not count
 same as it would be without them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

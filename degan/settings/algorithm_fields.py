@@ -4,8 +4,6 @@ beta: Fraction = 0.9          a setting; without a default it must be given
 local_steps = 100             overrides the default of an inherited setting
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from typing import Any, Literal

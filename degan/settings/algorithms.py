@@ -24,8 +24,6 @@ Invariants:
 * The settings of a custom algorithm can be read again without its file, because `derives_from` names the base.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 import re

@@ -1,7 +1,5 @@
 """The default and the checks of `run.minutes` and `run.epochs`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -17,8 +17,6 @@ then used. The names are read without running the file; `degan.user_code` runs i
 `--script FILE` is passed on as the value `FILE:script`. A script has no hooks; only its algorithm classes are used.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 from collections.abc import Collection, Sequence

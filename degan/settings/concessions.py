@@ -4,8 +4,6 @@ A concession has the same effect as giving that value in the file. The recipe co
 never a value that the user has given. If two of the user's options conflict, the experiment's checks refuse them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from degan.settings.dotted import MISSING, Blocks, Values, value_of, with_values

@@ -1,7 +1,5 @@
 """The credentials with which a worker, or a command on its behalf, connects to the nodes of a run."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

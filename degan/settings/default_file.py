@@ -1,7 +1,5 @@
 """The default experiment file of a command."""
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import os

@@ -1,7 +1,5 @@
 """Reads and changes the blocks of an experiment file by dotted names, such as `mode.slack`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Says in one sentence what a run's workers send each other, from its resolved settings."""
 
-from __future__ import annotations
-
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange

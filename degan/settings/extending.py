@@ -4,8 +4,6 @@ The resolved settings always hold the run's total limit. `run.extended_from` rem
 extension, so that the unchanged file resumes the extended run instead of lowering its limit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -4,8 +4,6 @@ The resolved settings hold the values themselves, and `fitted` lists the setting
 workers, sites and checkpoints compare plain values, and a stored run keeps its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Which runs `degan fork` can branch, and what it may change."""
 
-from __future__ import annotations
-
 import re
 
 from degan.settings.schema.experiment import Experiment

@@ -1,7 +1,5 @@
 """Builds the workers' graph from the settings of an experiment."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import re

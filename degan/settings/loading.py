@@ -1,7 +1,5 @@
 """Loads an `Experiment` from a YAML file and `--set` overrides, and dumps it again. Every error names its key."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """The default and the checks of `bus.max_workers`."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from degan.errors import SettingsError

@@ -4,8 +4,6 @@ A name is replaced when the settings are loaded, so workers, sites and stored ru
 The values are those that define the algorithm; networks, rates and the size of a cohort stay with the experiment.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 PAPERS: dict[str, dict[str, Any]] = {

@@ -1,7 +1,5 @@
 """Adapts the error messages of `peers`: degan's setting names replace its argument names, and sites get other fixes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Default settings for the pretrained classifier."""
 
-from __future__ import annotations
-
 from typing import Any
 
 # Small, because the backbone has no normalisation layers and the linear discriminant head has large weights.

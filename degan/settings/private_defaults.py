@@ -4,8 +4,6 @@ A recipe (a differentially private training procedure) is fixed, so settings tha
 settings that could let the data reach a model or a message without noise.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

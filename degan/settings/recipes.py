@@ -9,8 +9,6 @@ so far (`BY_STEP`). A run stores the values that it gets, so a change of a table
 docs/recipes.md lists the values that follow another setting, and benchmarks/recipes/README.md has the measurements.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 

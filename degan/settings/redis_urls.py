@@ -9,8 +9,6 @@ A rediss:// URL may also have the TLS options of redis-py that `_TLS_OPTIONS` li
 database 0. This module refuses both. No message quotes a part of the URL that may belong to a password.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import string

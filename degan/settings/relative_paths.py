@@ -5,8 +5,6 @@ the paths, so that they name the same files. They stay relative, because reports
 absolute paths, and never leaves the machine.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """From whose checkpoint a run resumes; `peers.membership.rendezvous` applies the rule."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ A step is one pass of the script's loop. It may take hours, and far longer at on
 no round has a deadline, no update is refused for its size, and a worker is dropped only if it dies or hangs.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

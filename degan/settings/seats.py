@@ -5,8 +5,6 @@ The name of a seat is the part after `#` of its worker's URL. Workers that share
     peers: {relay: rediss://relay.example.org:6379, seats: [hamburg, berlin, paris]}
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

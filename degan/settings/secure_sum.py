@@ -3,8 +3,6 @@
 Conflicts that only a rehearsal of the algorithm reveals are refused by `degan.features.secure_sum.contract`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -11,8 +11,6 @@
 `degan secure` writes them. A run without such a folder may have one file for all workers, `security.secret`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -4,8 +4,6 @@ The checks run before msgspec's own for keys, tags and choices, because the mess
 rest of msgspec's messages is reworded in YAML terms.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import re

@@ -14,8 +14,6 @@ can blow a small file up to gigabytes). No message quotes a line of the file, be
 | a non-breaking space between words | a character of a word | a space |
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import re

@@ -5,8 +5,6 @@ address, site name or run name. It does not say which samples are near-copies, s
 with a differential privacy guarantee has nothing that depends on the real images; the checks are only printed.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence

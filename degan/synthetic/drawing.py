@@ -1,7 +1,5 @@
 """Draws labelled samples from a run's stored generator or mixture, and resolves the names of its classes."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace

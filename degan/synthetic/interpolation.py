@@ -4,8 +4,6 @@ A straight line between two normal vectors passes through shorter vectors than t
 follows the arc between them. Source: White, "Sampling Generative Networks", 2016 (arXiv:1609.04468).
 """
 
-from __future__ import annotations
-
 import torch
 
 # Below this sine of their angle two latents are on one line, and there is no arc between them.

@@ -7,8 +7,6 @@ samples are drawn for this test, and no copy is dropped from them: the result de
 The images of one patient are alike, so each patient is tested by one image, chosen at random.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """How samples are drawn, for `degan generate` and `Run.generate`. It needs no torch, so a mistake is reported fast."""
 
-from __future__ import annotations
-
 from numbers import Integral, Real
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Writes a generator's samples: draw, check for copies, save; for a dataset also measure, and write the card."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path

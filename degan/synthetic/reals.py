@@ -1,7 +1,5 @@
 """The real images on this machine that a generator's samples are checked against."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

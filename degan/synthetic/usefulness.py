@@ -1,7 +1,5 @@
 """The utility of a written dataset: the classifier of `degan.metrics.utility`, trained on it and on the real images."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Wraps a custom model as a function of tensors. Only the user's loss knows how to call it, so that call is traced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Derives the description of a checkpoint's model from the records of its run."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path

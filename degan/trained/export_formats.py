@@ -6,8 +6,6 @@ Each format holds the metadata as named strings: safetensors in its header, ONNX
 extra files. `degan.storage.artifacts.model_file` reads them.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import json

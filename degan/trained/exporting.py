@@ -1,7 +1,5 @@
 """Exports a model of a run as a self-describing file or network."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

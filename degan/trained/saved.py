@@ -1,7 +1,5 @@
 """Loads a run's models by name (see `degan.storage.runs.model_names`), ready for use."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import math

@@ -1,7 +1,5 @@
 """`optimiser.accumulate`: one step takes several batches, one at a time, and applies their mean gradient."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

@@ -4,8 +4,6 @@ The vector is the generator's parameters followed by the discriminator's. The mo
 `gradients` and `apply`: nothing, or an exchange with peers. A subclass builds the networks and makes the fakes.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any, NamedTuple

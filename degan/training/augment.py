@@ -20,8 +20,6 @@ section 3. Departures from the latter: the lead compares reals with fakes instea
 loss; and the probability moves in proportion to the lead's excess, because the sign of a small batch's is mostly noise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

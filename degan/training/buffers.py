@@ -6,8 +6,6 @@ rows of a peer's table than to their counterparts. A vector gives no such eviden
 data may differ as much. So it is only reported.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Builds the learner of an experiment."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

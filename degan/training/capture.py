@@ -8,8 +8,6 @@ start or a stage. Each key has its own recording. `degan.training.host_inputs` s
 Invariant: the training continues from a replay only after the check has passed. A failure ends all capturing.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass

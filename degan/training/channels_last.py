@@ -5,8 +5,6 @@ on that. So such a weight and its gradient have a second buffer, which replaces 
 and backward passes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 

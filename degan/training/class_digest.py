@@ -3,8 +3,6 @@
 The organiser of a study without `data.classes` never gets the names. The sites compare and report only their digest.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Sequence

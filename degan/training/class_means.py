@@ -13,8 +13,6 @@ The noise is seeded by the images themselves. So only their holder can compute i
 a run gives nothing to average. It is not calibrated for differential privacy.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import NamedTuple
 

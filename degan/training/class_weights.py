@@ -4,8 +4,6 @@ Nothing is inferred from a layer's name. A classifier's head is the layer whose 
 in the same way. A conditional GAN's class axes are those that grow when the pair is built for one more class.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 numpy converts float16 one value at a time: 14 ms for 4.24 million values, against 0.8 ms.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any

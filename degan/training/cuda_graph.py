@@ -3,8 +3,6 @@
 Source: PyTorch's notes on CUDA graphs (CUDA semantics).
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 from collections.abc import Callable

@@ -10,8 +10,6 @@ It steps the network's own parameters, which are views of the learner's vector. 
 With a scheduler both forms also have the number of steps taken.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -4,8 +4,6 @@ They act on a second optimiser, which never steps. So their whole state is the s
 worker needs nothing else, and neither a reset of the optimiser nor `optimiser.schedule` disturbs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

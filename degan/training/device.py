@@ -1,7 +1,5 @@
 """Chooses and names the device of a worker or a command. Except for `is_cpu`, these functions start the driver."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Accelerator memory: out-of-memory errors that name a setting, and releasing cached memory."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

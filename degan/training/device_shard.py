@@ -3,8 +3,6 @@
 The first epoch fills it with the batches that it loads anyway, so the training starts at once.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

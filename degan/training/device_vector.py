@@ -1,7 +1,5 @@
 """A vector on an accelerator, with the interface through which `peers` reads and modifies it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -13,8 +13,6 @@ Source: Larsen et al., "Autoencoding beyond pixels using a learned similarity me
 is also a decoder. Departures: the encoder is linear and not trained, and the distance is between pixels.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

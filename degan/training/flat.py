@@ -18,8 +18,6 @@ looked up by its name, in the module as it is now. Invariants:
 A module that breaks these invariants is refused with an error that names the tensor.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -8,8 +8,6 @@ The rules are registered with torch's dispatcher. That costs other operators not
 the recomputation of checkpointed activations. They last until the process ends.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 import warnings

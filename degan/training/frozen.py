@@ -6,8 +6,6 @@ rebuildable, so a worker saves its frozen parameters once, beside its checkpoint
 because a classifier's run must be self-contained.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Iterable, Mapping

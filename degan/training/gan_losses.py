@@ -10,8 +10,6 @@ The losses of the setting `loss` are such functions too. A loss trains only its 
 the fakes are detached, and in the generator's the discriminator is frozen.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass

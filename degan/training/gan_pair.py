@@ -1,7 +1,5 @@
 """The GAN pair: a generator of samples from latents, its EMA, and a discriminator."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

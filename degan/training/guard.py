@@ -8,8 +8,6 @@ On an accelerator a GAN's step leaves the decision on the device (`degan.trainin
 synchronises only once, to fetch the losses and everything that the guard needs.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping

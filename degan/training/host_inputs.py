@@ -12,8 +12,6 @@ to a function of this module, as a callable. A recording keeps the callables, an
 Invariant: a callable reads the host's state when it is called, never a variable that the step has computed from it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import deque

@@ -10,8 +10,6 @@ Later starts need the same weights: workers compare them, and the verdict trains
 and from its first checkpoint on the earlier run may change or disappear.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ contains, as in `loss.backward(retain_graph=True); return loss`. degan's own bac
 inner pass is undone and the gradient counts once.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any, NamedTuple

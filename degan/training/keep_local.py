@@ -6,8 +6,6 @@ task is `classifier` or `model`. `last_layer` stands for the last layer with tra
 or in a GAN's discriminator.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -9,8 +9,6 @@ exchanges, and they leave out the tensors that `keep_local` names. Local tensors
 with the rest of their network.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -9,8 +9,6 @@ workers, and after a resume. Without the setting, the dataset shares its random 
 there if they fit, unless they come from a custom dataset, which may augment them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import gc

@@ -1,7 +1,5 @@
 """Refuses a `GradScaler` in the trial run of a custom loss: degan takes the step, so gradients would stay scaled."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ differentiated. `real` and `fake` may differ in batch size in the losses. The pe
 caller weighs and adds; they differentiate each sample's mean logit. R1 works with every loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

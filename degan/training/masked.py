@@ -6,8 +6,6 @@ are restored, and the optimisers get neutral coefficients. So the step changes n
 The host counts every step, and takes the count back when it hears of the skip (`uncount`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

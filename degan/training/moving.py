@@ -1,7 +1,5 @@
 """Moves a batch of any structure to a device."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections.abc import Mapping, MutableMapping

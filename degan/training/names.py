@@ -5,8 +5,6 @@
 of the values on the wire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import numpy as np

@@ -7,8 +7,6 @@ neutral, so that the device can skip a step without asking the host. Until the h
 high. So it offers the coefficients of earlier counts too, and the device takes the right ones.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -7,8 +7,6 @@ Source: Isola et al., "Image-to-Image Translation with Conditional Adversarial N
 (arXiv:1611.07004), equation 4. Departures: the discriminator's loss is not halved, and evaluation has no dropout.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """How a learner runs its forward and backward passes: in which precision, and with which memory format."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any

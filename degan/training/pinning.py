@@ -3,8 +3,6 @@
 The other batches are still pinned in the background. Of a hidden one, `to_device` pins what it can.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ bfloat16 has the range of float32. In float16 small gradients underflow, so the 
 before anything else sees it, so each worker has its own scales, and workers may use different dtypes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator, Sequence

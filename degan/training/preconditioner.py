@@ -9,8 +9,6 @@ eigenvectors are sorted, so the second moment stays with their rank. With `optim
 fixed number of steps after their covariances were copied.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import defaultdict

@@ -7,8 +7,6 @@ process.
 Invariant: among the threads that use `seeded` or `WorkerRandomState`, only one draws at a time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

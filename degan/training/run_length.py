@@ -10,8 +10,6 @@ Invariants: an estimate never changes the rates up to `due + lag`, and no worker
 estimate stays the same, as for epochs of counted steps, the rates are bitwise those of that `run.steps`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple

@@ -6,8 +6,6 @@ Source: Loshchilov and Hutter, "SGDR: Stochastic Gradient Descent with Warm Rest
 equation 5, without restarts.
 """
 
-from __future__ import annotations
-
 import math
 
 from degan.settings.schema.models import Optimiser

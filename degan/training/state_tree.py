@@ -3,8 +3,6 @@
 The tensor `tree` holds the structure as JSON, in which every other tensor appears by name.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping

@@ -11,8 +11,6 @@ A part that has values already, as with `init_from`, keeps them; a part that `ke
 workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -5,8 +5,6 @@ ones. `loss` and `metrics` take `(model, batch)` or, in the short form, `(output
 `(inputs, targets)`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -3,8 +3,6 @@
 There is one network, so a round is one local step. There is no EMA: the metrics are computed on the network itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

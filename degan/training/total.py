@@ -1,7 +1,5 @@
 """The interface of a network's summed part, and the total of its sums. `degan.training.summed` has the parts."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from abc import ABC, abstractmethod

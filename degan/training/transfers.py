@@ -9,8 +9,6 @@ Every other copy is here:
 * Pinned memory and streams open a context on the thread's current GPU, which need not be the tensor's.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any

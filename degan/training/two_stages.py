@@ -14,8 +14,6 @@ The upsampler learns from generated images, whose faults it can then repair; one
 The first stage rests meanwhile: training it on gave a worse distance in the same time (benchmarks/recipes/README.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 
 import torch

@@ -1,7 +1,5 @@
 """Lets long work, such as an evaluation, show that it advances, so that nobody takes its worker for hung."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -4,8 +4,6 @@ glibc returns large blocks to the system immediately. The next tensor then costs
 takes five times as long as adding two tensors.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

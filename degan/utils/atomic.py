@@ -3,8 +3,6 @@
 The content is written under a hidden name in the same folder, and then renamed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

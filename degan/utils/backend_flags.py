@@ -3,8 +3,6 @@
 A worker imports the caller's file, so it misses any flags that are set under `if __name__ == "__main__":`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """Helpers for cached files that several processes share: a lock with a timeout, and tensors."""
 
-from __future__ import annotations
-
 import logging
 import stat
 from collections.abc import Iterator

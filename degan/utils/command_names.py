@@ -1,7 +1,5 @@
 """How hints name commands and options, depending on how the user has started degan."""
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """The wrapper of every command: a usage error is one line with exit code 2, and the standard streams always work."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

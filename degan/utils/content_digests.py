@@ -5,8 +5,6 @@ job: it decides whether a run may resume, never changes for released data, and c
 So workers that split a custom dataset also compare `degan.data.contents.comparable`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable

@@ -5,8 +5,6 @@ if NVML cannot count, as on a slice of a GPU. A process that will fork calls onl
 driver" according to their docstrings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -4,8 +4,6 @@ All workers must start with the same weights. Seeding each device would not do: 
 different numbers from a CPU, and from a GPU of another type.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The option `--device` of the commands that use a trained model; `degan.training.device.pick_for_command` reads it."""
 
-from __future__ import annotations
-
 import argparse
 import re
 

@@ -1,7 +1,5 @@
 """Formatting of durations."""
 
-from __future__ import annotations
-
 
 def duration(value_s: float) -> str:
     """A rounded duration: `48 s`, `12 min`, `1 h 41 min`, `3 d 2 h`."""

@@ -7,8 +7,6 @@ On a machine with an accelerator the first backward pass starts autograd's threa
 later fork can run a backward pass. So a process that will fork runs any training through `run_in_fork`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import gc

@@ -1,7 +1,5 @@
 """Calls into C that another thread must not interrupt. Only Python code lets another thread take the GIL."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import operator

@@ -6,8 +6,6 @@ module for each name, so degan gives way: its package becomes `degan._launch` or
 are neither run nor removed, and in a project without such a module nothing is changed.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import importlib.util

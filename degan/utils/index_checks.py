@@ -6,8 +6,6 @@ first. That waits for the device and copies the arguments, so it is for trials o
 not checked.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

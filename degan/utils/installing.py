@@ -4,8 +4,6 @@ It names the packages, and never an extra of degan: degan is not on PyPI, and a 
 record of its extras.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 

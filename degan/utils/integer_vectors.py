@@ -5,8 +5,6 @@ for bad values and adds nothing to a norm. Such a vector is called a carrier. It
 says how to unpack it and selects the codec `peers.codecs.octets`, which sends the payload bytes unchanged.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import cast

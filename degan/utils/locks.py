@@ -7,8 +7,6 @@ even by `kill -9`.
 shared lock for `is_locked`, and its audit hook slows down `id` and `copy.deepcopy` in the user's script.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

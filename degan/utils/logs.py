@@ -11,8 +11,6 @@
 Neither a broken pipe (`| head`, a dropped ssh) nor a full disk under log.txt ends a command.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import json

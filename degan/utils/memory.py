@@ -1,7 +1,5 @@
 """Checks the available memory before a large allocation, because the OOM killer gives no message."""
 
-from __future__ import annotations
-
 import math
 import mmap
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Refuses a command-line option that would have no effect."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from degan.errors import UsageError

@@ -3,8 +3,6 @@
 A state is what the user would act on, such as a site's answer. A step, a percentage or a clock is not part of it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Paths from the user, in which `~` is the home folder. Not every account has one."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -5,8 +5,6 @@ that ID has this very file open, because IDs are reused. It uses no timestamps, 
 clock. However a process exits, the system closes its files.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import IO

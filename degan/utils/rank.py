@@ -1,7 +1,5 @@
 """The worker number of this process: from the command line, or from a scheduler's variables."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 degan itself uses those only for the delay before a reconnect, but custom networks and datasets may use them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import random

@@ -1,7 +1,5 @@
 """What a site's service (`degan serve`) tells the worker that it has started, through the environment."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

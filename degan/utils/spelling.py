@@ -1,7 +1,5 @@
 """Words in messages: suggestions for a mistyped one, and short lists of names."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Reads typed values that may be missing or malformed, as in an older run folder or from another machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Removes a temporary folder whose owner is killed, as by `kill -9`, and so cannot remove it itself."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

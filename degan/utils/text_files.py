@@ -4,8 +4,6 @@ Legacy code pages (Windows-1252, GBK, ...) cannot be told apart, and each decode
 is refused, with its line and the fix.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import re

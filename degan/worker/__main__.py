@@ -1,7 +1,5 @@
 """`degan worker N`: one worker, on its host, until the last step."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

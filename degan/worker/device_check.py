@@ -1,7 +1,5 @@
 """The doctor's check of the device: one training step of the experiment."""
 
-from __future__ import annotations
-
 import math
 import time
 

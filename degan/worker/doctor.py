@@ -8,8 +8,6 @@
 The doctor leaves no process, downloads nothing, and writes only the cache of image metadata.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The doctor's checks: first this host, then all nodes in parallel, then the links."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The doctor's findings on the links between the hosts, and on the settings that fit them."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Mapping, Sequence

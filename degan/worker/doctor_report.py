@@ -1,7 +1,5 @@
 """Formats the doctor's findings for this host and each node, as a table or as JSON."""
 
-from __future__ import annotations
-
 import json
 import platform
 import textwrap

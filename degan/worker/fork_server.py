@@ -27,8 +27,6 @@ The standard library's forkserver does not fit. After `kill -9` it leaves its so
 program, which may train on other data next. And it imports the program's main file again.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

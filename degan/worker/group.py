@@ -10,8 +10,6 @@ One worker at a time computes (`degan.training.random_generators`), and one thre
 (`peers.vectors.pool`), so a machine needs as many processes as it has cores.
 """
 
-from __future__ import annotations
-
 import threading
 import traceback
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Runs the workers of `degan.train` in the caller's process: a single one, or all as threads."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging

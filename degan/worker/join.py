@@ -1,7 +1,5 @@
 """`degan worker --join URL`: a worker that was not planned gets its number and the run's addresses."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

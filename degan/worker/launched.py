@@ -1,7 +1,5 @@
 """`python -m degan.worker` under torchrun, srun or mpirun, with no addresses: each rank becomes a `Task`."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import datetime

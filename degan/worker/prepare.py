@@ -4,8 +4,6 @@ It downloads the dataset if the settings ask for that, checks every image of a f
 trains and caches the classifier that the metrics use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

@@ -10,8 +10,6 @@ Invariants: nothing moves while the list is unchanged, or while the folder's wor
 This module only finds the numbers, which a launcher knows from the machines. `launch.placement` moves the folders.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence

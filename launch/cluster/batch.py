@@ -6,8 +6,6 @@ After Slurm's notice, the job is requeued when all workers have stopped, or at t
 By then a worker in a long pass has saved an interim checkpoint. Any task can requeue it, so no dead one prevents that.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -11,8 +11,6 @@
 Only its owner can read the folder, because two of the files are secrets.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

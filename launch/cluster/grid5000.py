@@ -4,8 +4,6 @@ The program runs on a Grid'5000 frontend, which shares its home folder with the 
 unfinished run is saved and copied before the reservation ends.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

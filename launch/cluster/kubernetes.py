@@ -3,8 +3,6 @@
 `launch/cluster/templates/kubernetes.yaml.j2` has the objects.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

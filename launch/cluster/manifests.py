@@ -9,8 +9,6 @@
 | `block(indent)` | a file's content as a YAML literal block, if YAML allows that |
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

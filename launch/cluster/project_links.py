@@ -4,8 +4,6 @@ Nothing tells an input from a result that the script will replace. So while the 
 files. Those that it has not changed become links again, and take no lasting space.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

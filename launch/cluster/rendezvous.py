@@ -8,8 +8,6 @@ With a secret, every value is encrypted, and authenticated together with its key
 learns nothing, and cannot direct a worker to another server.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

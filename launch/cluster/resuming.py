@@ -6,8 +6,6 @@ follows the disk, and not the rank. `launch.placement` covers a run whose checkp
 Invariants: the newest checkpoint on each disk is continued. No saved worker is continued twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """`degan slurm FILE`: a run as a Slurm job that saves before its time limit, and is requeued."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import shutil

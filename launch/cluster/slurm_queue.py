@@ -1,7 +1,5 @@
 """What Slurm says about the jobs of a run folder."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -8,8 +8,6 @@ or `EXIT_UNFINISHED` if a signal or a lost rank has interrupted the run.
 Invariants: the worker and its Redis do not outlive this process. Any signal asks all workers to save and stop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

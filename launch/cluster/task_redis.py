@@ -1,7 +1,5 @@
 """The Redis of a task. It also shows the other tasks how this one fares, because the store may not outlive a node."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import signal

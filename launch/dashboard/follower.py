@@ -3,8 +3,6 @@
 The statistics start when the dashboard does. The complete records and the images stay on the hosts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Mapping

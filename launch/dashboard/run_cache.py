@@ -1,7 +1,5 @@
 """The dashboard's cache of runs. A run is read again when its files change, once for all visitors."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

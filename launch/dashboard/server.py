@@ -11,8 +11,6 @@ A name is looked up among the known runs, and a file among those that the report
 Every visitor needs a token, which the browser keeps as a cookie after its first visit.
 """
 
-from __future__ import annotations
-
 import hmac
 import ipaddress
 import json

@@ -1,7 +1,5 @@
 """Adds hosts to a run that trains on. Each becomes a newcomer with its own Redis; see `peers.membership.directory`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping, Sequence

@@ -13,8 +13,6 @@ The processes that it starts outlive it, and a later agent finds all state in th
     w0.session              the pid of the process that started it
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import importlib.metadata

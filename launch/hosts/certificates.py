@@ -1,7 +1,5 @@
 """A private certificate authority, and the certificates that it issues for the workers and hosts of a run."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from collections.abc import Sequence

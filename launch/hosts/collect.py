@@ -8,8 +8,6 @@ Invariants: a source folder is modified only by what its hosts send. The new fol
 Two diverging histories of one worker are never mixed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import json

@@ -1,7 +1,5 @@
 """What every command does with the hosts of a run: ask, stop, fetch and clean up. A silent host hinders no other."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -7,8 +7,6 @@
 Invariants: a checkpoint appears atomically, and an old one is deleted only when a newer one is here.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import shutil

@@ -6,8 +6,6 @@ are deleted when the run ends or stops. The launcher stores none, and the CA's k
 TLS is all or nothing, because a worker logs in at every node with one password.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

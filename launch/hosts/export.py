@@ -1,7 +1,5 @@
 """Selects the files of a run folder that may be copied off a host (`degan.outgoing.site_files`), and logs them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

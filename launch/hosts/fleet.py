@@ -5,8 +5,6 @@ run folder. A broken connection is reopened; the workers do not depend on it. A 
 fetches the newest checkpoints.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shlex

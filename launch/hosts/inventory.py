@@ -1,7 +1,5 @@
 """Turns an Ansible inventory in the INI format into entries of `--hosts`: one worker for each host."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import defaultdict

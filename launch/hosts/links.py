@@ -6,8 +6,6 @@ The ring loads each host's link once in both directions, and crosses every bottl
 that cannot be connected to also writes. A listener answers only to its token, and ends with its agent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import secrets

@@ -1,7 +1,5 @@
 """Parses `--hosts`: a comma-separated list, or a file, which may come from a spreadsheet, MPI or Ansible."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

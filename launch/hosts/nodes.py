@@ -1,7 +1,5 @@
 """The Redis nodes of a multi-host run: their addresses, secrets, redis.conf and ACL users."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Mapping, Sequence

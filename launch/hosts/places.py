@@ -3,8 +3,6 @@
 A host's folder belongs to one run folder, so the file also names that owner. A copy of the run folder has no places.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex

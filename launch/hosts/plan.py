@@ -1,7 +1,5 @@
 """The plan of a run on hosts: every check that needs no connection."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import hashlib

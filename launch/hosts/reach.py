@@ -6,8 +6,6 @@ address of its connections to the other hosts. The first one that works for all 
 of candidates run in parallel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

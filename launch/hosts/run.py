@@ -8,8 +8,6 @@ run ends, none of its servers or workers is left on a reachable host. A host's f
 finished or left it, except for what is not copied: real images, personal models and a script's own files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -4,8 +4,6 @@ Each worker's subfolder holds its host's secrets. Only the run key is shared wit
 host gets that worker's permissions and the run key. The CA's private key stays on the machine that created it.
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 import re

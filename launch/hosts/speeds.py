@@ -1,7 +1,5 @@
 """Compares the speeds of hosts with this machine's, through their agents, by `degan.planning.reference_step`."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Sequence

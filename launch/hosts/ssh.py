@@ -1,7 +1,5 @@
 """A host and its agent, reached with the system's ssh, so the user's configuration, keys and known hosts apply."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

@@ -4,8 +4,6 @@ compare the hosts' versions -> give each its workers' folders and its secrets ->
 that all can reach it -> send the settings with all URLs, and start the workers
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """`--dry-run` of a local run: the same checks of the data and networks with which the run starts."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

@@ -5,8 +5,6 @@ line, in quadratic time, and fails on a reply that exceeds the socket's buffer. 
 and pushes nothing, so there is no pub/sub.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import socketserver

@@ -1,7 +1,5 @@
 """Starts, tracks and signals the run's worker processes, including those restarted by hand."""
 
-from __future__ import annotations
-
 import abc
 import signal
 import time

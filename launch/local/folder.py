@@ -1,7 +1,5 @@
 """Creates and fills the run folder, and rolls it back if the start fails."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The client of the fork server (`degan.worker.fork_server`): requests processes, and tracks their exits."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

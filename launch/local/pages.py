@@ -1,7 +1,5 @@
 """Writes the report page after a run or sweep. This may be slow or fail, without affecting the results."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path

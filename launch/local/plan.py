@@ -1,7 +1,5 @@
 """The plan of a local run: resolved settings, and every check before anything is written or started."""
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

@@ -1,7 +1,5 @@
 """One run on this machine from start to end: folder, servers, data, workers, summary, report."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import shlex

@@ -7,8 +7,6 @@ A worker reaches its own server through a Unix socket, which is cheaper than TCP
 would from another host. Without a socket, all connections use TCP.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import importlib.util

@@ -3,8 +3,6 @@
 Both prepare the data first, and return processes with the same interface, so the fleet need not distinguish them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

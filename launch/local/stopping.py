@@ -1,7 +1,5 @@
 """How long a launcher waits for workers that stop, and what it shows meanwhile."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 

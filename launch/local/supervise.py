@@ -11,8 +11,6 @@
 | Ctrl-C, SIGTERM or a closed terminal | agree on a step, save and exit | 128 + the signal |
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import time

@@ -1,7 +1,5 @@
 """Shows a run while a launcher watches it: a live table on a terminal, and a line for each change elsewhere."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Watches and stops a run by its folder, which describes a run on this machine or names the hosts to ask."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator, Mapping, Sequence

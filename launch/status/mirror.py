@@ -1,7 +1,5 @@
 """Mirrors what the workers publish at their nodes into a run folder, which pages and tables read like any other."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the workers that have joined a run by hand. Their folders are elsewhere, so only the nodes know them."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

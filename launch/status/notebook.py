@@ -1,7 +1,5 @@
 """The progress of a run in a Jupyter notebook: one output of the cell, updated in place."""
 
-from __future__ import annotations
-
 import html
 import sys
 import time

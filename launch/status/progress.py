@@ -1,7 +1,5 @@
 """Follows the growing files of a running run: one `WorkerRow` for each worker, and the overall progress."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Sequence

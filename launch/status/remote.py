@@ -12,8 +12,6 @@ A snapshot has the run's name and steps, and for each worker
 | stats, metrics | its newest statistics record, and its newest metrics by name |
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType

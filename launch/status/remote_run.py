@@ -1,7 +1,5 @@
 """A run that is watched and stopped through the nodes that its experiment file names."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Formats a snapshot from `launch.status.remote` as a text table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

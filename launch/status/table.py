@@ -3,8 +3,6 @@
 A column appears if its key is in the workers' records, so the table does not depend on the mode.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import textwrap

@@ -1,7 +1,5 @@
 """`degan status --watch` without a terminal: the table at the start and at the end, and a line for each change."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, NamedTuple

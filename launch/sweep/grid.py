@@ -1,7 +1,5 @@
 """The grid of a sweep: `--grid mode.parts=1,4 --grid seed=1..3` as the settings of six runs."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -13,8 +13,6 @@ Invariant: a run recorded with exit code 0 is never repeated. A sweep that was k
 values, thus resumes with the missing runs. A failed run does not stop the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -17,8 +17,6 @@ Sources: Birman and Joseph, "Exploiting Virtual Synchrony in Distributed Systems
 deliveries); the second vote is the prepare phase of a commit protocol whose coordinator is everybody.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated, NamedTuple
 

@@ -4,8 +4,6 @@ The workers' values may differ at the start. So with a lossy codec the first rou
 mean is the reference for the differences of the next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 
@@ -21,7 +19,7 @@ from peers.bus.states import Vectors
 from peers.codecs.feedback import ErrorFeedback
 from peers.exchange.options import Options
 from peers.membership.join import Give, Take, take_nothing
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.vectors.divergence import require_finite
 
 KIND = "values"

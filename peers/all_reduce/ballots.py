@@ -3,8 +3,6 @@
 The roster says who is alive. Who is a member follows from decisions alone, so it is the same at all members.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection
 

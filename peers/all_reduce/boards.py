@@ -1,7 +1,5 @@
 """One operation's chunks on this worker's node. The sender thread writes them, while the operation reads its peers'."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial

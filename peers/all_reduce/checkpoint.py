@@ -3,8 +3,6 @@
 The contributions are submitted again after a resume, so a checkpoint need not wait for any transfer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

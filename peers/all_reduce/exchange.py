@@ -6,8 +6,6 @@ One round's transfer runs behind the next `slack` steps. A round that admits a j
 helper's state includes everything that was sent before; in a stream (`Options.outer`) it is not, see `Group`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
@@ -24,7 +22,7 @@ from peers.all_reduce.transfer import Term, WeightedReduce
 from peers.bus.interface import Bus
 from peers.bus.states import Vectors
 from peers.exchange.options import Options
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.rules.contributions import Contributions
 from peers.rules.gradients import GradientRule
 from peers.rules.remote import Remote

@@ -1,7 +1,5 @@
 """Delivers the sums of `peers.rules.gradients` by all-reduce. Each arrives exactly `slack` rounds late."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -16,8 +16,6 @@ Invariants: all members submit the same operations in the same order. Only in a 
 admission. Such an operation admits nobody, because the joiner never sees it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -35,8 +33,8 @@ from peers.bus.interface import Bus
 from peers.bus.states import Vectors
 from peers.codecs.registry import CODECS
 from peers.membership.join import SECOND, Joiner, JoinState
-from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
+from peers.membership.start import Start
 from peers.options import Options
 from peers.session.session import Session
 from peers.types import Count, Short

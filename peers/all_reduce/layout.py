@@ -12,8 +12,6 @@
 The chunks' bounds do not depend on who is alive. Their owners do: the workers of a view divide them by their shares.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections import Counter

@@ -4,8 +4,6 @@ With a lossy codec, a worker sends its difference from a reference that all work
 What the codec drops stays in a residual, and is added to its next difference (error feedback).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

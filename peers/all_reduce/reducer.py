@@ -11,8 +11,6 @@ order.
 There is no timeout here: the main thread waits for a result, and gives up when nothing moves.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -6,8 +6,6 @@ gradients see `peers.all_reduce.gradients`.
 Invariant: every worker applies round t - slack in round t, so a run without faults is bitwise reproducible.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -16,8 +16,6 @@ Sources: Patarasuk and Yuan, "Bandwidth Optimal All-reduce Algorithms for Cluste
 bound); Tang et al., "DoubleSqueeze", ICML 2019 (error feedback in both directions).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

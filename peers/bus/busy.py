@@ -1,7 +1,5 @@
 """A timer for work that several threads may do at once."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

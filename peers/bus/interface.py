@@ -11,8 +11,6 @@ The backend is `peers.bus.redis.bus`. The tests have an in-memory backend (tests
 contract suite runs on both (tests/peers/bus/test_bus.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol

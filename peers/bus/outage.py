@@ -3,8 +3,6 @@
 A flapping connection causes many short outages. These are only counted, and the next line reports the count.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

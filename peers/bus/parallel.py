@@ -1,7 +1,5 @@
 """Queries to several nodes at once, so that they cost one round trip, or one timeout, together."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait

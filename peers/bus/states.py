@@ -9,8 +9,6 @@ Invariants: a state is either read completely, with the expected vectors, or rej
 few of its entries at a time.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Collection, Mapping
 from itertools import chain

@@ -4,8 +4,6 @@ A worker writes a message once, and each reader then downloads it from the worke
 node, so the writer counts the message once for each peer that it is meant for, and at least once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator, Mapping

@@ -14,8 +14,6 @@ Source: Baruch, Baruch, Goldberg, "A Little Is Enough: Circumventing Defenses Fo
 There the attackers know each other's gradients; here a single attacker estimates from its own recent ones.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import numpy as np

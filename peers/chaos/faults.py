@@ -26,8 +26,6 @@ step. Redis faults are injected by the process that started the Redis, not by a 
 and the number of workers.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 A worker uses it only if `DEGAN_FAULTS` is set (see `peers.chaos.faults`). All other calls are forwarded unchanged.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -5,8 +5,6 @@ allocates. Chunks hold about `CHUNK_BYTES`, because Redis is fastest with entrie
 stateless, thread-safe and deterministic, so a replayed round has the same bytes as the original.
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 Source: Yann Collet's XXH3 with 64 bits (https://xxhash.com), of which the lower 32 are kept.
 """
 
-from __future__ import annotations
-
 from xxhash import xxh3_64_intdigest
 
 from peers.types import Buffer

@@ -5,8 +5,6 @@ bit per block that says whether the block needs float32, the 16-bit values of th
 values. So a reader need not know the sender's dtypes, and workers with different dtypes share a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import numpy as np

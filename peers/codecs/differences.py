@@ -15,8 +15,6 @@ without negative values, such as a variance, is never made negative by a half-pr
 residual that would do so.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The lossless codec: raw float32."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from peers.codecs.base import Codec, as_bytes

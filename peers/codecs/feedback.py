@@ -7,8 +7,6 @@ Distributed Training of Speech DNNs", Interspeech 2014; Karimireddy et al., "Err
 SignSGD and other Gradient Compression Schemes", ICML 2019.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from peers.codecs.base import Codec

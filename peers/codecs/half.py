@@ -1,7 +1,5 @@
 """Half precision: float16, and bfloat16, which has the range of float32."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -15,8 +15,6 @@ enough, and the mean of n workers has rank n x `rank`. For the same size, 4-bit 
 error than 8-bit codes.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Packing of bytes into float32 vectors, three per value, and a codec for vectors with mixed encodings."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 

@@ -4,8 +4,6 @@ Most values are small compared with the largest in their block, so each code car
 zstd's fastest level recovers most of the difference.
 """
 
-from __future__ import annotations
-
 from compression import zstd
 
 import numpy as np

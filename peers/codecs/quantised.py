@@ -7,8 +7,6 @@ Source: Seide et al., Interspeech 2014, and Karimireddy et al., ICML 2019 (sign 
 error feedback); Alistarh et al., "QSGD", NeurIPS 2017 (stochastic rounding).
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from peers.codecs.base import CHUNK_BYTES, Codec, as_bytes

@@ -14,8 +14,6 @@
 What a lossy codec drops is not lost: `peers.codecs.feedback` sends it later.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 

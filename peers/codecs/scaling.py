@@ -7,8 +7,6 @@ Invariant: a power of two leaves the mantissa of a float32 unchanged, unless it 
 loss is the precision that float16 does not have; unscaling is exact.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

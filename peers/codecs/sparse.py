@@ -9,8 +9,6 @@ Sources: Aji and Heafield, "Sparse Communication for Distributed Gradient Descen
 Files", JACM 1974.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -4,8 +4,6 @@ Each check queries a node (`peers.doctor.node`), and returns a finding that is n
 fix. NotReportedError propagates to the caller.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import statistics

@@ -6,8 +6,6 @@ and are deleted before `look` returns. A refused query affects only its own find
 not queried again, so a node takes at most a few seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import redis

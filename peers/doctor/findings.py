@@ -1,7 +1,5 @@
 """A finding: one line of the doctor's report."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 OK, WARN, FAIL = "ok", "warn", "fail"

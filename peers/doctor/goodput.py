@@ -1,7 +1,5 @@
 """A short throughput test: how fast a server accepts and returns entries."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A network link, and how its rate is measured: by batches that grow until TCP's window fills the link."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import NamedTuple

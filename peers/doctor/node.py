@@ -1,7 +1,5 @@
 """A connected node under inspection. Queries stop once the server fails to respond."""
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Checks for other users of the run's name: existing leases, and keys left by earlier runs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

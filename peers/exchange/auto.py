@@ -16,8 +16,6 @@ next decision realigns it. Without a bound (slack None) there is no common round
 proposals that it has.
 """
 
-from __future__ import annotations
-
 import statistics
 import threading
 from typing import Any

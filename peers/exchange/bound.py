@@ -14,8 +14,6 @@ Source: Ho et al., "More Effective Distributed ML via a Stale Synchronous Parall
 3; the parameter server's global clock is replaced by local ones.
 """
 
-from __future__ import annotations
-
 from peers.membership.roster import Roster
 
 

@@ -3,8 +3,6 @@
 A contribution's header has its `peers.rules.contributions.Label`. An alignment and the final rounds are sent raw.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

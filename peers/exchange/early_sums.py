@@ -5,8 +5,6 @@ would aggregate the very same arrays in the same order, so results are bitwise t
 For weights the job also subtracts this worker's own part, which leaves one addition to the training thread.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future

@@ -19,8 +19,6 @@ reads and swaps its inbox without a lock, which loses and duplicates gradients; 
 time.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
@@ -45,8 +43,8 @@ from peers.exchange.parameters import ParameterRule
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
 from peers.exchange.sent import SentRounds
 from peers.membership.join import SECOND, Joiner, JoinState
-from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
+from peers.membership.start import Start
 from peers.rules.gradients import GradientRule
 from peers.rules.remote import Remote
 from peers.rules.weights import Sent, WeightRule

@@ -9,8 +9,6 @@ reach only some. So a part carries a checksum of the incomplete rounds so far (i
 join again, which gives them the others' weights and optimiser state. A run that lacks nobody sends no checksum.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator

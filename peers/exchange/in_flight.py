@@ -4,8 +4,6 @@ Under a staleness bound, a part is applied some rounds after it was published. A
 make training depend on when checkpoints are taken, so the checkpoint stores it instead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ A round that a peer republishes after a restart is counted as `replayed` and ign
 they were read are counted as `overrun`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from peers.exchange.auto import AutoParts

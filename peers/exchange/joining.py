@@ -6,8 +6,6 @@ including the helper's own. The joiner reads and applies the messages that the h
 is lost or applied twice.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -11,8 +11,6 @@
 The message kinds of `peers.session.mailbox` are allowed as well.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The options of an exchange: its rule, staleness bound and reduction."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from peers import options

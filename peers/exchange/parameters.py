@@ -28,8 +28,6 @@ against this worker's published weights of the same round: `weights += (theirs -
 preserves the mean. A lossy codec then encodes the difference from the initial weights (the origin).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from concurrent.futures import Future
 from dataclasses import replace

@@ -6,8 +6,6 @@ no thread. The sender thread calls `encode`, the readers `prepare`, and the main
 Each array has one owner (`Owner`). An outgoing vector names the owner that gets its array back after publishing.
 """
 
-from __future__ import annotations
-
 import enum
 import threading
 from abc import ABC, abstractmethod

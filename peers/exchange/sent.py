@@ -5,8 +5,6 @@ entries of its own last `slack` rounds, and publishes them again when it resumes
 ignores the repetition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Each worker is absent in a fraction `rate` of the steps. In each step it keeps i
 `correlation`, and redraws it otherwise. An absence therefore lasts 1 / ((1 - correlation) (1 - rate)) steps on average.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 

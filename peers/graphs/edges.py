@@ -7,8 +7,6 @@ Invariant: the result depends only on the arguments. Only uniform doubles are dr
 their stream is the most stable across numpy versions, and every host must draw the same edges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 

@@ -29,8 +29,6 @@ directed); de Vos et al., "Epidemic Learning", NeurIPS 2023 (epidemic, and dynam
 state's weight is spread over all received states).
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import operator

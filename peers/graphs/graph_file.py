@@ -8,8 +8,6 @@ ignored. If every row has three integers, the third may be a neighbour or a weig
 interpretations connect all workers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import NamedTuple

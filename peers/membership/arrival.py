@@ -1,7 +1,5 @@
 """What its history means for a worker in the rendezvous; see `peers.membership.sides`. No I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import time

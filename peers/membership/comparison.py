@@ -8,8 +8,6 @@ A worker may leave some values open. Once the run has begun, a difference in the
 lower `Standing` begins again with the other's values, and the other waits for that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The comparison of the final weights, by a digest in each worker's finish mark."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Iterable, Mapping

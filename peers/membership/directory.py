@@ -13,8 +13,6 @@ only when all live members list it under that number. A member that was away may
 number's holder repeats its own. No listing holds a password: a worker logs in at a new node as it does at the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """How a worker that was not planned gets its number and the others' addresses; see `peers.membership.directory`."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -12,8 +12,6 @@ Invariants: a worker that waits is never left out, and neither is one for which 
 the worker's own must call the delay a hang.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -14,8 +14,6 @@ a transfer, only to the time without progress. A broken connection loses no entr
 never posted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time
@@ -30,8 +28,8 @@ from peers.bus.states import POLL_S, Download, Vectors, post_state, state_layout
 from peers.errors import BusError, MessageError, PeersError, StalledError
 from peers.membership.lease import heartbeat_s, live_leases
 from peers.membership.processes import is_dead
-from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
+from peers.membership.start import Start
 from peers.options import Options
 from peers.types import Lease, RoundQuery
 from peers.vectors.divergence import DivergenceWatch

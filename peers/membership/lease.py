@@ -5,8 +5,6 @@ thread renews the lease, and retries more often while the worker's Redis is unre
 lease, the others have continued without this worker, and the incarnation ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -10,8 +10,6 @@ Invariants: a worker with ruined weights shows that in its lease, gives them to 
 whatever their work. While no peer is sound, it continues.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time
@@ -23,8 +21,9 @@ from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
 from peers.membership.hangs import HangWatch
 from peers.membership.lease import TAKEN_OVER, live_leases
-from peers.membership.rendezvous import POLL_S, Policy, Rendezvous, Start
+from peers.membership.rendezvous import POLL_S, Policy, Rendezvous
 from peers.membership.roster import Roster
+from peers.membership.start import Start
 from peers.options import Options
 from peers.types import Lease
 from peers.vectors.divergence import DivergenceWatch

@@ -3,8 +3,6 @@
 Every member reads every round, so such a newcomer would slow all others down: during its download, and for good.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 
@@ -13,7 +11,7 @@ from peers.bus.interface import Bus
 from peers.doctor.link import measure_rate
 from peers.errors import BusError, SetupError
 from peers.membership.lease import live_leases
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 
 BLOCK_BYTES, MAX_BLOCKS = 2**12, 1024
 # A round may take a newcomer so many times as long as it takes the members.

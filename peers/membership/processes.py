@@ -1,7 +1,5 @@
 """Identifies the process that wrote a lease, and checks whether it is alive."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os

@@ -23,8 +23,6 @@ cases:
     waiting         keeps the timeout, and words the log lines and the error
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Mapping

@@ -14,8 +14,6 @@ Invariants: every wait has a timeout, and logs what it is waiting for after a fe
 thread ends every wait. A departed peer blocks nobody.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

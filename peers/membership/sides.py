@@ -15,8 +15,6 @@ Both therefore show a bid, their work when they met, and the bids decide. A bid 
 the larger side wins a close contest.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -16,8 +16,6 @@ observation cannot remove a new worker. A lost incarnation never returns: its wo
 `peers.membership.sides` decides when an unreachable peer is given up.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Iterable

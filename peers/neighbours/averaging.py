@@ -1,7 +1,5 @@
 """The direct route of `peers.averaging.Averaging`: each worker reads the values of all its neighbours on a graph."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
@@ -17,8 +15,8 @@ from peers.graphs.edges import circulant
 from peers.graphs.graph import Graph
 from peers.membership.join import Give, Take, take_nothing
 from peers.membership.lease import LeaseKeeper
-from peers.membership.rendezvous import Start
 from peers.membership.sides import LEAD_ROUNDS
+from peers.membership.start import Start
 from peers.neighbours.differences import DifferenceSharing, renewal_rounds
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours

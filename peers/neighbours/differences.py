@@ -9,8 +9,6 @@ Invariant: a reference is the rounding of the common initial weights, or of a st
 reveals nothing beyond the states, so noise protects as it does without it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Protocol

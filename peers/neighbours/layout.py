@@ -7,8 +7,6 @@
 All other message kinds are vectors that the mode defines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar

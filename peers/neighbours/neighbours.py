@@ -15,8 +15,6 @@ NIPS 2013, for the bound, which holds here between neighbours; Assran et al., "S
 averages over graphs that change.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass
@@ -30,8 +28,8 @@ from peers.bus.states import Vectors
 from peers.graphs.graph import Graph
 from peers.membership.join import Joiner, JoinState
 from peers.membership.lease import LeaseKeeper, heartbeat_s
-from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
+from peers.membership.start import Start
 from peers.membership.state import OwnEvent
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options

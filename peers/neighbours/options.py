@@ -1,7 +1,5 @@
 """The options of averaging on a graph."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from peers import options

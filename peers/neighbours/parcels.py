@@ -8,8 +8,6 @@ Invariants: a version is written once for all readers, and read once by each rea
 missing, and costs its reader only the transfer.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import Counter, deque

@@ -5,8 +5,6 @@ lease, which takes as many renewals as the graph's diameter. A worker whose time
 unreachable: no path of live neighbours leads to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from peers.membership.lease import EXIT_HEARTBEAT

@@ -1,7 +1,5 @@
 """Reads the boards and leases of the neighbours on one server."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection, Mapping

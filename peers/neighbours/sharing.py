@@ -23,8 +23,6 @@ Optimization and Gossip Algorithms with Compressed Communication" (CHOCO-SGD), I
 worker sends all of its weights first, and again to a neighbour that has missed a round.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol

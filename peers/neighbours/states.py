@@ -16,8 +16,6 @@ behind, and uses their later states until it has caught up. A single such neighb
 reaches its round.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The average of one round on a graph: which neighbours' states are used, and their weights. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple

@@ -8,8 +8,6 @@
 The message kinds of `peers.session.mailbox` are allowed as well. A mode adds its vectors and any further maps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -11,8 +11,6 @@ A restarted worker does not count as live here until it has caught up.
 Invariant: a worker changes its leader only if it finds the old one gone, or sees a higher-ranked claim.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 

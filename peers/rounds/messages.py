@@ -3,8 +3,6 @@
 A message for a closed round is counted as late and dropped.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 

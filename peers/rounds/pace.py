@@ -1,7 +1,5 @@
 """Decides what a worker reports about its download of a state, so that the leader can wait for it. No I/O."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -19,8 +19,6 @@ any peer works or transfers, and for the stall timeout after that. An answer cou
 as late. A departed peer blocks nobody, and neither does one that hangs (`peers.membership.hangs`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time
@@ -34,8 +32,8 @@ from peers import activity, timesheet
 from peers.bus.interface import Bus
 from peers.bus.states import Download, Vectors, read_state
 from peers.errors import BusError, MessageError, StalledError
-from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster, no_progress
+from peers.membership.start import Start
 from peers.options import Options
 from peers.rounds.layout import ANNOUNCEMENTS, RoundLayout
 from peers.rounds.leadership import Leadership

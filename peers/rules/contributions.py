@@ -10,8 +10,6 @@ Invariant: workers that get the same labels decide alike.
 Source: Douillard et al., "Decoupled DiLoCo", 2026 (weights by the work done). Departure: there is no synchroniser.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

@@ -18,8 +18,6 @@ Sources: Watcharapichat et al., "Ako", SoCC 2016, section 3. The published DEGAN
 Departure: Ako keeps the last p gradients; a window that is zeroed part by part is equivalent, and needs one copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import numpy as np

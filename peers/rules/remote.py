@@ -1,7 +1,5 @@
 """A vector outside host memory, such as on a GPU. An exchange copies only the parts that it sends and receives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol, runtime_checkable
 

@@ -14,8 +14,6 @@ Local-SGD", 2020 (the pull-back with delay); Koloskova et al., "CHOCO-SGD", ICML
 Departure: Streaming DiLoCo mixes the result with the local weights by a fixed factor, and so loses some of these steps.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 

@@ -11,8 +11,6 @@ One lock covers a message and its effect on the roster, so if a peer's clock has
 A subclass overrides `accept` to handle its own message kinds. All other messages are kept until they are taken.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 

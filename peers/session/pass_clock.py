@@ -7,8 +7,6 @@ It takes about a lease to leave out a dead or hung peer, which is longer than th
 meanwhile: its pass goes into overtime, and counts by its work as any other.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable

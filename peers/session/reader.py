@@ -6,8 +6,6 @@ hand over, so the reader decodes them itself. An iteration ends only when its en
 each sender's order, and a peer is never dropped before its last messages are delivered.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

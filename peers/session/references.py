@@ -3,8 +3,6 @@
 Invariant: a reference is posted before the first message that names it, and a reader uses only the one that it names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from peers.bus.interface import Bus

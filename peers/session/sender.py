@@ -1,7 +1,5 @@
 """A background thread that runs encoding and publishing jobs in submission order."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

@@ -9,8 +9,6 @@ Invariants: submitted jobs run in order, on one thread. The first failure of any
 thread.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any

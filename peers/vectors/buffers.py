@@ -4,8 +4,6 @@ A round's vectors are large and short-lived, and are allocated in one thread and
 returns their memory to the system each time. Faulting 17 MB back in takes longer than copying it.
 """
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

@@ -14,8 +14,6 @@ The sender measures itself, so this is no defence against a compromised worker; 
 Invariant: the verdict is a function of one round's measures, so all workers that have them agree.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

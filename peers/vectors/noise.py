@@ -15,8 +15,6 @@ Decentralized Learning" (Zip-DL), PoPETs 2025. Departure from the latter's relea
 if all workers have the same number of neighbours.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 

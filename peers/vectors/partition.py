@@ -7,8 +7,6 @@ Source: Watcharapichat et al., "Ako: Decentralised Deep Learning with Partial Gr
 SoCC 2016, section 3 (there the parts follow the layers and differ five to one in size).
 """
 
-from __future__ import annotations
-
 from peers.types import Slice
 
 

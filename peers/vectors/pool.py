@@ -14,8 +14,6 @@ Invariants:
 * A job's exception is raised in the calling thread, after the running jobs have ended. No further job starts.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

@@ -19,8 +19,6 @@ starts at the previous aggregate. Here it starts at the median, so that workers 
 the data.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ This module does not import torch; it only calls the tensors' methods. A tensor 
 floating-point dtype. Values are written in place, so parameters and optimiser state remain the same objects.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Iterable, Mapping

@@ -20,8 +20,6 @@ Invariant: workers that filter the same contributions in the same order decide i
 from the same `state`, which is sent to joining workers and saved in checkpoints.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence

@@ -3,8 +3,6 @@
 Memory is allocated only for a header whose values the layout allows.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

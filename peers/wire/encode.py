@@ -3,8 +3,6 @@
 A vector's entries are generated lazily, so that one is sent while the next is encoded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Small maps on the wire: MessagePack with text keys, at most 64 KiB."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -3,8 +3,6 @@
 Source: `peers.codecs.checksum`; MessagePack's specification for the encoding.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from peers.codecs.checksum import checksum

@@ -9,8 +9,6 @@
 | a mode with rounds  | result, batch, feedback, swap | stop, want                   |
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A vector is sent in chunks of its codec's size. From the layout, a receiver comp
 exact payload sizes that a header may announce. Everything else is rejected (`peers.wire.assembler`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property

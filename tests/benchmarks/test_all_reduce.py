@@ -1,7 +1,5 @@
 """The command lines of `benchmarks.all_reduce`."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """`benchmarks.all_reduce.cities` and its network. Lower bounds on time are tested, and speed is not."""
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

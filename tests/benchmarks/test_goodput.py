@@ -1,7 +1,5 @@
 """`benchmarks.streaming.goodput`. Its count is tested on made-up records, and speed is not."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

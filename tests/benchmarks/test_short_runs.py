@@ -1,7 +1,5 @@
 """A short run of every benchmark, started as its users start it. It may miss a bar of speed or quality."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """The tables of the docs against the benchmarks' stored runs. Nothing trains here."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

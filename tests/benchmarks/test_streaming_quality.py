@@ -1,7 +1,5 @@
 """`benchmarks.streaming.quality`: its arithmetic against independent ones, and the docs against its stored runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

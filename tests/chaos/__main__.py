@@ -4,8 +4,6 @@ python -m tests.chaos [--only 1,7] [--name TEXT] [--quick] [--share K/N] [--seed
 python -m tests.chaos --schedule --seed 7        the faults of a run, without the run
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """The faults of workers, nodes and networks with `mode.route: all_reduce`, and the death of an owner in mid-round."""
 
-from __future__ import annotations
-
 import signal
 import time
 

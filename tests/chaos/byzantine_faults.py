@@ -1,7 +1,5 @@
 """Faults 16 and 17: a hundred thousand malformed messages, and byzantine peers."""
 
-from __future__ import annotations
-
 import json
 import random
 import signal

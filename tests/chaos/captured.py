@@ -1,7 +1,5 @@
 """All that the workers have written to a durable Redis, from its append-only file: the view of a relay with the key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

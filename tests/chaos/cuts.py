@@ -7,8 +7,6 @@ Two or three real workers train over a real Redis each. CLIENT KILL on every nod
 The readings of /proc before and after show what the reconnects have left behind.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

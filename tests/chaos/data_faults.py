@@ -1,7 +1,5 @@
 """Faults 13 to 15: disks that are full or wrong, values that are no numbers, workers with different settings."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each worker has a network namespace with its Redis (`Trial.distant_fleet`). All rows end with equal models.
 """
 
-from __future__ import annotations
-
 import time
 
 from peers.bus.redis.client import SOCKET_TIMEOUT_S

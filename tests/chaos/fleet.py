@@ -4,8 +4,6 @@ A worker injects its own faults (`DEGAN_FAULTS`). The fleet injects the faults o
 has reached the step. A thread reads every worker's stats.jsonl, so that its progress has times of another clock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Fault 31, between distant hosts: a worker that was not planned joins, and ends with the others' model."""
 
-from __future__ import annotations
-
 import time
 
 from tests.chaos.distant_faults import DILOCO, DIRECT, GRADIENTS, check_return

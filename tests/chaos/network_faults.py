@@ -1,7 +1,5 @@
 """Faults 11 and 12: networks that are cut in two, cut one way, slow, thin, torn, wrong."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Faults 18 to 20: connections that are cut again and again, nodes that cannot serve, a worker that is left alone."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """A node's Redis that dies, freezes, fills up and comes back, on the same port; ended by its own pid."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Memory, threads and descriptors of a worker, and their plot over a long run."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Faults 7 to 10: a node's Redis that is restarted, killed with nothing on disk, frozen, full."""
 
-from __future__ import annotations
-
 import re
 import time
 

@@ -3,8 +3,6 @@
 After each, all that was written to the relay is checked against the invariants of `degan.features.secure_sum`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

@@ -8,8 +8,6 @@ soak reads the memory, threads and descriptors of each worker and the memory of 
 classifier distance with the mean of three undisturbed runs of as many steps. The soak writes soak.json and soak.svg.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Fault 32: a worker of a stream by the clock is killed and rejoins, and the others do not pause."""
 
-from __future__ import annotations
-
 import signal
 import time
 

@@ -1,7 +1,5 @@
 """All scenarios, in the order of the table of faults."""
 
-from __future__ import annotations
-
 from tests.chaos import (
     all_reduce_faults,
     byzantine_faults,

@@ -1,7 +1,5 @@
 """The quick scenarios of `make chaos`, and the schedule of a seed."""
 
-from __future__ import annotations
-
 import pytest
 
 from peers.chaos.faults import Faults

@@ -1,7 +1,5 @@
 """A secure sum from outside: all that real workers write to their relay, beside the updates that they have trained."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes

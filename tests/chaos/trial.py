@@ -1,7 +1,5 @@
 """A scenario, one trial of it, and the row of its result."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """Faults 1 to 6: workers that are killed, frozen, slow, late, told to go, or there twice."""
 
-from __future__ import annotations
-
 import random
 import signal
 import time

@@ -1,7 +1,5 @@
 """`degan.train` in a script: all workers in one process, own parts and callbacks, and lines for what does not fit."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

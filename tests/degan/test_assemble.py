@@ -1,7 +1,5 @@
 """What a worker in plain partial exchange does not import."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The best round is chosen on validation data, once for all workers; `run.patience` ends the run."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Where CUDA differs from the CPU. A test imitates the difference if the simulated device lacks it."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import gc

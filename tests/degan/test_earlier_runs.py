@@ -1,7 +1,5 @@
 """Several runs in one process: each gives its own network, and that network trains again as it was written."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -3,8 +3,6 @@
 Most tests train `Level`, whose weight is known in closed form: each batch raises it by the site's slope.
 """
 
-from __future__ import annotations
-
 import csv
 import inspect
 import io

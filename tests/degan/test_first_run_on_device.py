@@ -1,7 +1,5 @@
 """What a GPU user's code does in its first run: networks and batches on the device, and too little memory."""
 
-from __future__ import annotations
-
 import collections
 import copy
 import dataclasses

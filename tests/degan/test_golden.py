@@ -1,7 +1,5 @@
 """Golden files: each mode's smoke run keeps the bits of its weights, and today's run folders stay readable."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

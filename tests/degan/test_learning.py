@@ -1,7 +1,5 @@
 """Learning on real data, in minutes: workers that each hold a part of the classes learn all of them together."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

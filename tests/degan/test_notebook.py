@@ -1,7 +1,5 @@
 """`degan.train` in a notebook: classes of a cell, progress, the run's own display, and a cell that runs again."""
 
-from __future__ import annotations
-
 import html
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Every mode, task and command on an accelerator: the results of the CPU, with few waits and bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Data of writers and users from end to end: the experiments that come along, with small files."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@
 makes them again; most have the checkpoints of worker 0 alone. `lookahead` and `streaming` are from 0.5.0.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

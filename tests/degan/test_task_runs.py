@@ -1,7 +1,5 @@
 """Runs of a custom task: in each kind of mode, resumed, and in all that reads a run."""
 
-from __future__ import annotations
-
 import json
 import warnings
 

@@ -1,7 +1,5 @@
 """Own networks and data: their shapes are tried before anything starts, and an error is shown with its own lines."""
 
-from __future__ import annotations
-
 import functools
 import random
 import sys

@@ -1,7 +1,5 @@
 """Own code in the processes of `degan.train`: a script with its data, as a person starts it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

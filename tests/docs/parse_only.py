@@ -3,8 +3,6 @@
 A command of degan and a script of the repository must pass their real parsers, and an experiment must load.
 """
 
-from __future__ import annotations
-
 import argparse
 import configparser
 import json

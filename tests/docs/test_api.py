@@ -1,7 +1,5 @@
 """The API reference lists every public name. `test_site.py` checks the built pages, with the members of classes."""
 
-from __future__ import annotations
-
 import importlib
 import re
 from pathlib import Path

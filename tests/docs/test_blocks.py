@@ -12,8 +12,6 @@
 `pytest -rP` shows the time of each block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The example in deploy/ is what the launcher writes today, and valid."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The names in README and the pages exist: files, links, commands, tests, settings, packages, functions."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import importlib.util

@@ -1,7 +1,5 @@
 """The section on graphs: it has every kind, the figures of today, and an example that is a graph."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

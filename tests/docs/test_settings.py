@@ -1,7 +1,5 @@
 """The page of settings: every setting is explained, and the page is that of the structs."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.inspect import type_info

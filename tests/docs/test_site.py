@@ -1,7 +1,5 @@
 """The built site: what a page includes is in it, and its search works."""
 
-from __future__ import annotations
-
 import functools
 import html
 import http.server

@@ -1,7 +1,5 @@
 """The examples with a training loop of one's own run as they stand, with two workers, and so does their benchmark."""
 
-from __future__ import annotations
-
 import importlib.util
 import subprocess
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The examples run, and what they compute is right."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Each example of an own loop is its plain script with the lines that the manual shows, and trains alike."""
 
-from __future__ import annotations
-
 import difflib
 import importlib
 import itertools

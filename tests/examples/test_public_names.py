@@ -1,7 +1,5 @@
 """The examples use public names only."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 

@@ -1,7 +1,5 @@
 """`python -m tests.golden`: write the kept weights and run folders again, after a change that is wanted."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The runs whose weights are kept: each mode's smoke experiment, synchronous, without the measuring."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Whole runs of the real loop in one process: every worker in a thread, on the memory bus."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import degan.settings

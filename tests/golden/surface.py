@@ -6,8 +6,6 @@ An entry has what it `gives`, which must stay, and what it `needs`, to which not
 `default`, if it has one, and values that it `takes`. New things are always fine.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import json
@@ -24,6 +22,7 @@ from msgspec import inspect as kinds
 
 import degan
 from degan.settings.loading import EXPERIMENTS
+from degan.utils.signatures import signature_of
 from docs import generate
 from launch import commands
 from peers.averaging import Averaging
@@ -98,7 +97,7 @@ def python(thing: Any) -> dict[str, list[str]]:
         calls = {} if issubclass(thing, Exception) else calls
         calls |= {name: one for name, one in members.items() if inspect.isfunction(one)}
     for name, call in calls.items():
-        for place, parameter in enumerate(inspect.signature(call).parameters.values()):
+        for place, parameter in enumerate(signature_of(call).parameters.values()):
             is_needed = parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
             order = f"{place}: " if parameter.kind is parameter.POSITIONAL_OR_KEYWORD else ""
             gives.append(f"{name}({order}{parameter.replace(annotation=parameter.empty)})")

@@ -5,8 +5,6 @@ a training step by step in plain torch that uses no code of degan. Where the pro
 too. Elsewhere they must agree to a few per cent of the way that training moved them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

@@ -1,8 +1,5 @@
 """The one table of commands: both names of the program have all of them, with help and with hints."""
 
-from __future__ import annotations
-
-import inspect
 import re
 import subprocess
 import sys
@@ -12,6 +9,7 @@ import pytest
 
 from degan.__main__ import main as degan
 from degan.utils.installing import install_command
+from degan.utils.signatures import signature_of
 from launch import commands
 from launch.__main__ import main as launch
 from launch.commands import COMMANDS
@@ -50,7 +48,7 @@ def test_a_command_has_the_same_help_under_both_names(name, capsys):
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_the_function_of_a_command_takes_its_options(name):
     given = {action.dest for action in commands.build_parsers()[1][name]._actions} - {"help", "quiet", "log_json"}
-    signature = inspect.signature(commands.import_command(name))
+    signature = signature_of(commands.import_command(name))
     signature.bind(**dict.fromkeys(given | {"log", "command_line"} & signature.parameters.keys()))
 
 

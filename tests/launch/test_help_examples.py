@@ -1,7 +1,5 @@
 """Each command's `--help` names it `degan COMMAND`, and ends with an example that its parser accepts."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 

@@ -1,7 +1,5 @@
 """A new experiment file: each of its lines is one that the reader accepts, and a file that is there stays."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An option without effect is refused in one line, and accepted where it applies."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

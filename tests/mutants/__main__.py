@@ -6,8 +6,6 @@ is applied to a copy and gets its own process, forked from one that has torch lo
 count, and the quick ones run first. Exit code 0: all mutants but the harmless ones are killed.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

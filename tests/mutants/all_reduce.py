@@ -1,7 +1,5 @@
 """Mutants of the all-reduce."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 AGREEMENT, GROUP, EXCHANGE, AVERAGING, OVERLAP = (

@@ -1,7 +1,5 @@
 """Mutants of the codecs: another choice of values, positions that nobody writes, and options that get lost."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 SPARSE = "peers/codecs/sparse.py"

@@ -1,7 +1,5 @@
 """Mutants of precision, accumulation and the use of a device."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 PASSES = "tests/degan/training/test_passes.py::"

@@ -1,7 +1,5 @@
 """Mutants of averaging and exchange that show only when several options meet."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 DRAWS = "tests/peers/draws/test_draws.py::test_every_round_of_a_draw_equals_the_reference"

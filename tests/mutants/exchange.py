@@ -1,7 +1,5 @@
 """Bugs of the exchange: sharers of a mean, parts that leave, the size of an outbox, and applied rounds."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 EXCHANGE, INBOX = "peers/exchange/exchange.py", "peers/exchange/inbox.py"

@@ -1,7 +1,5 @@
 """Mutants of the workers' graph: its edges, weights, figures, and the refusal of bad input."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 GRAPH = "tests/peers/graphs/test_graph.py::"

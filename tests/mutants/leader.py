@@ -1,7 +1,5 @@
 """Mutants of the modes with a leader: federated rounds, MD-GAN, and the needs of both."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 LEADER = "degan/core/runtime/rounds/leader.py"

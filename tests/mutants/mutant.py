@@ -1,7 +1,5 @@
 """One mutant: a realistic bug as a replacement of text in one file, and the tests that must fail with it."""
 
-from __future__ import annotations
-
 import ast
 from dataclasses import dataclass
 from pathlib import Path

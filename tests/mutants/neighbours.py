@@ -1,7 +1,5 @@
 """Mutants of boards and neighbours: what counts as a round, what is read, and what leases tell."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 BOARD, STATES, READER = "peers/bus/redis/board.py", "peers/neighbours/states.py", "peers/neighbours/reader.py"

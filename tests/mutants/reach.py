@@ -1,7 +1,5 @@
 """Mutants on the way from the settings to the result, by kind. The tests of each kind cover more than these lines."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 MEMORY, OPTIMISERS, PROTECTIONS, ROOM, SHARDS = (

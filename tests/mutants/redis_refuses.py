@@ -1,7 +1,5 @@
 """Mutants of what a worker does when a Redis refuses it, and of how workers share a host."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 WRITER, CLIENT = "peers/bus/redis/writer.py", "peers/bus/redis/client.py"

@@ -1,7 +1,5 @@
 """Mutants that a first, small use hides: most need a second use, a second block, or worker numbers with gaps."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 MUTANTS = (

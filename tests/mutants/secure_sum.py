@@ -1,7 +1,5 @@
 """Mutants of the secure sum."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 MASKS = "degan/features/secure_sum/masks.py"

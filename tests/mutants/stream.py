@@ -1,7 +1,5 @@
 """Mutants of the stream: weights by work, the outer step, and joins that nobody waits for."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 STREAM = "tests/peers/test_streaming.py::"

@@ -1,7 +1,5 @@
 """Mutants of what is still at work while its caller goes on, and of lengths that are equal once in many chunks."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 LEASE = "peers/membership/lease.py"

@@ -1,7 +1,5 @@
 """Mutants of state transfer, the wire, the bus and the robust rules."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 STATES, RESP, ROBUST = (

@@ -1,7 +1,5 @@
 """Mutants of the wiring: each formula is right, and gets the wrong value. The quick tier kills all of them."""
 
-from __future__ import annotations
-
 from tests.mutants.mutant import Mutant
 
 ACCUMULATION, DATA, EPSILON, PREDICTION, SCRIPT, SECURE_SUM, SERVICE, STATS, VERDICT = (

@@ -1,7 +1,5 @@
 """The front door for a loop of one's own: the average of all, late workers, checkpoints, and odd arguments."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

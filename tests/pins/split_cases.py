@@ -1,7 +1,5 @@
 """What happens to a site's data between starts: one function for each story, and seeded random stories."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

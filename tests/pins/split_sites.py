@@ -4,8 +4,6 @@ A sample's pixels hold its number, so a split is a list of numbers. Files are un
 no digest depends on a library's version or on the clock.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

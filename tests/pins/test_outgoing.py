@@ -5,8 +5,6 @@
 To see which case has changed, compare the output of `python -m tests.pins.test_outgoing` in two checkouts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

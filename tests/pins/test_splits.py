@@ -4,8 +4,6 @@ Stored runs depend on them: a changed split tests on trained samples without any
 `python -m tests.pins.test_splits`, and check that no existing line changes.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The order of a worker's first and last steps, as others can see it (`tests.pins.trace`)."""
 
-from __future__ import annotations
-
 import functools
 import io
 import textwrap

@@ -3,8 +3,6 @@
 Only the worker's own thread counts. The heartbeat and the sender run beside it, in no fixed order.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextvars
 import json

@@ -8,8 +8,6 @@ means of the next few rounds: more means that it was counted twice. It may be le
 reaching that model within those rounds, as after a death, or on a side that has yielded.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from dataclasses import dataclass, field

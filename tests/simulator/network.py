@@ -4,8 +4,6 @@ Each direction of a link has a delay, a bandwidth, and may be cut. A request ove
 a real socket.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from urllib.parse import urlsplit
 

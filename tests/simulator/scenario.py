@@ -1,7 +1,5 @@
 """What one seed draws: the workers, their options and links, and the faults."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from pathlib import Path

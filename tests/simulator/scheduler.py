@@ -4,8 +4,6 @@
 A thread loses the processor when it blocks, and at random when it takes a lock. The clock jumps when all threads wait.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import heapq

@@ -14,8 +14,6 @@
 The work in each model, and who can reach whom, are recorded here, independently of the product.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """The settings of algorithms that a test file defines, as those of a person's own class."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import degan.settings

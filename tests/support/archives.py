@@ -1,7 +1,5 @@
 """Writes zip, tar and Parquet files in the forms of StyleGAN, WebDataset and Hugging Face, without their packages."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

@@ -1,7 +1,5 @@
 """Run folders to attack: a few workers have learnt their small shards by heart, and sent their weights."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

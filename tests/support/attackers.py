@@ -1,7 +1,5 @@
 """A small problem with a known optimum, which a fleet learns; one of its workers may be byzantine."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from peers.chaos.attacks import Attack

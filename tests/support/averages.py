@@ -1,7 +1,5 @@
 """Fleets of workers that average plain vectors on a graph, in threads."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tiny block sizes, so that a small input crosses several blocks and ends within one."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A headless Chromium for the tests of the pages and for the pictures of the documentation."""
 
-from __future__ import annotations
-
 import shutil
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")

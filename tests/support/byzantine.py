@@ -4,8 +4,6 @@
 values and a checksum that fits them; maps that are none, or have values that they must not have.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

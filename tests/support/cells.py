@@ -1,7 +1,5 @@
 """Cells of a grid in threads of one process, each with a small GAN for points in the plane."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 The change is what differs from the point at which the branch left COMMIT (default: main), with untracked files.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterable

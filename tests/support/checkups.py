@@ -1,7 +1,5 @@
 """Helpers for the tests of the doctor: the checks of a node, servers that are no Redis, and lines of the table."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

@@ -1,7 +1,5 @@
 """Small classifiers, their batches, and the same training in plain torch."""
 
-from __future__ import annotations
-
 import copy
 
 import numpy as np

@@ -4,8 +4,6 @@ The sites differ in the size of each part and in their classes. A patient has on
 and may be of two classes. Patient IDs are unsorted, and each site uses the same ones for other people.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple

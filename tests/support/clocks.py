@@ -1,7 +1,5 @@
 """Clocks for one module, with which a short timeout does not depend on the load of the machine."""
 
-from __future__ import annotations
-
 import itertools
 from types import SimpleNamespace
 

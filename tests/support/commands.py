@@ -8,8 +8,6 @@ A fork has another pid and parent than the caller sees, is not stopped by a SIGS
 imported. A test that depends on one of these is marked `unforked`.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import fcntl

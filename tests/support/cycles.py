@@ -1,7 +1,5 @@
 """A contract for import-linter: no module imports itself through others, for types or inside a function either."""
 
-from __future__ import annotations
-
 import graphlib
 
 from importlinter import Contract, ContractCheck, fields, output

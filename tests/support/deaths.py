@@ -1,7 +1,5 @@
 """A process that is killed between two file operations, without a process."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

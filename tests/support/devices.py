@@ -10,11 +10,8 @@ Each test runs in a process of its own, because a backend cannot be uninstalled.
 picklable, and it uses `pytest.MonkeyPatch()` in place of the fixture.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
-import inspect
 import os
 import sys
 import tempfile
@@ -29,6 +26,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode
 
 from degan.training.device import pick_device
+from degan.utils.signatures import signature_of
 from tests.support import fake_device
 from tests.support.forks import Fork
 from tests.support.workers import DEADLINE_S
@@ -53,7 +51,7 @@ def on_device(test: Callable) -> Callable:
                 pytest.fail(failure.read_text(), pytrace=False)
         assert code == 0, f"the test's process ended with {code}"
 
-    signature = inspect.signature(test)
+    signature = signature_of(test)
     run.__signature__ = signature.replace(
         parameters=[one for one in signature.parameters.values() if one.name != "device"]
     )

@@ -1,7 +1,5 @@
 """Small teachers of the digits and the stages after the exchange, without any run."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

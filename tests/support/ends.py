@@ -1,7 +1,5 @@
 """Whole runs of workers that speak after their last step, in threads."""
 
-from __future__ import annotations
-
 from degan import assemble
 from degan.assemble import build_setup
 from degan.assemble_outgoing import outgoing_of

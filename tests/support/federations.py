@@ -1,7 +1,5 @@
 """Fleets of federated workers in threads of one process, and their data."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -1,7 +1,5 @@
 """Entries to a mailbox, as a reader thread hands them on."""
 
-from __future__ import annotations
-
 from peers.errors import MessageError
 from peers.types import StreamEntry
 from peers.vectors.buffers import BufferPool

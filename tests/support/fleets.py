@@ -1,7 +1,5 @@
 """Fleets of workers in threads, and a stand-in vector to exchange where no GAN is needed."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable
@@ -17,7 +15,8 @@ from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.graphs.graph import build
-from peers.membership.rendezvous import Rendezvous, Start
+from peers.membership.rendezvous import Rendezvous
+from peers.membership.start import Start
 from peers.types import PeerMessage, Slice
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import norm

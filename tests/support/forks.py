@@ -10,8 +10,6 @@ libraries and the product.
     environment
 """
 
-from __future__ import annotations
-
 import base64
 import fcntl
 import importlib

@@ -1,7 +1,5 @@
 """The answers that a leader gathers."""
 
-from __future__ import annotations
-
 from peers.rounds.rounds import AwaitedAnswers
 
 

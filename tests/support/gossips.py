@@ -1,7 +1,5 @@
 """Fleets of gossiping workers in threads, each with a small classifier."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

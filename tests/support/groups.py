@@ -1,7 +1,5 @@
 """Workers of an all-reduce in threads, and buses that fail by script."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

@@ -3,8 +3,6 @@
 The simulator replaces the clock for the whole process, so such a thread would fail a later, unrelated simulation.
 """
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """An HTTP proxy (CONNECT) on loopback that leads every tunnel to one local port, whatever address is asked for."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import socket

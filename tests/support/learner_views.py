@@ -1,7 +1,5 @@
 """A learner's state as the tests look at it: one vector, one network, one set of named tensors."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -3,8 +3,6 @@
 `run.steps` is a setting of a plain block, `mode[federated].quorum` one that only this mode has.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints

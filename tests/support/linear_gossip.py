@@ -3,8 +3,6 @@
 Nothing here is shared with `degan.privacy`, whose figures are compared with these.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -3,8 +3,6 @@
 So a test decides the order in which workers step and read, and knows to the last value the result of each.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -17,7 +15,7 @@ from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.graphs.graph import build
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.types import Lease
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub

@@ -5,8 +5,6 @@ k / 8 the exchange; it draws 8 images, sends 100 bytes, and its losses are k and
 and waits for 3 seconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """Two workers compare their settings in a real rendezvous, without networks, data or waiting."""
 
-from __future__ import annotations
-
 import contextlib
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The bus in one process: the same contract as Redis, with encoded bytes and no server."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

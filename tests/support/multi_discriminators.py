@@ -1,7 +1,5 @@
 """Fleets of MD-GAN workers in threads, their data, and one process that does the same."""
 
-from __future__ import annotations
-
 import copy
 
 import torch

@@ -1,7 +1,5 @@
 """The two ways to a node, for tests and benchmarks that connect to it themselves."""
 
-from __future__ import annotations
-
 from peers.bus.redis.url import RedisUrl
 
 

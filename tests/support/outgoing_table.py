@@ -1,7 +1,5 @@
 """The tables of what leaves a site, as docs/outgoing.md has them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from degan.outgoing.policy import Audience, MessageKind, in_order

@@ -1,7 +1,5 @@
 """The order of events between workers in rounds that are threads, where it would depend on the machine's load."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Small files of the data sets that tell people apart: LEAF's FEMNIST, and MovieLens' ratings."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

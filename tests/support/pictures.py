@@ -1,7 +1,5 @@
 """Folders of pictures, and own datasets, for the tests of the data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

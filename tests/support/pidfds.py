@@ -1,7 +1,5 @@
 """Descriptors of processes. The Pythons of uv and conda are built without `os.pidfd_open`."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -4,8 +4,6 @@ Nothing of degan is imported: the networks are `nn.Sequential`, every parameter 
 moving average of its own, and the losses are torch's own criteria or the formula.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 from dataclasses import dataclass, field

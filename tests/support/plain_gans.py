@@ -4,8 +4,6 @@ The initial weights of a pair, the seeds of its random numbers and the layers of
 the product's; all else is not. Losses, penalties, Adam and the moving average are written out.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 

@@ -1,7 +1,5 @@
 """A small U-Net, trained by one worker and by a plain PyTorch loop, with the same weights, batches and AdamW."""
 
-from __future__ import annotations
-
 import copy
 import tempfile
 

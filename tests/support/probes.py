@@ -1,7 +1,5 @@
 """Probes of a world: each is a function that finds where a setting has arrived in a world that was run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

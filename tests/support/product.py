@@ -1,7 +1,5 @@
 """The product's modules, imported in advance."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import pkgutil

@@ -3,8 +3,6 @@
 A line names a test function, of which CI must run a case, or one exact case.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Mapping
 from pathlib import Path

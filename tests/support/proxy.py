@@ -9,8 +9,6 @@ All links of a network live in one thread. A cut in one direction holds bytes ba
 TCP sends unacknowledged bytes again: when the weather clears they arrive, unless one side has hung up by then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

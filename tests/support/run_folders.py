@@ -1,7 +1,5 @@
 """Run folders for the tests of the report and of the comparison, and a strict parser of their pages."""
 
-from __future__ import annotations
-
 import html.parser
 import json
 import math

@@ -1,7 +1,5 @@
 """Runners on a bus that a test provides, and the public ways into them."""
 
-from __future__ import annotations
-
 import weakref
 
 from degan import assemble

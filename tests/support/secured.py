@@ -1,7 +1,5 @@
 """Secured runs for the tests: folders of `degan secure`, real TLS servers that use them, and an admin."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

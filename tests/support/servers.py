@@ -1,7 +1,5 @@
 """Redis servers for the tests, each a child process on a free port, ended by its own pid."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """A Slurm of its own for a test: munged, slurmctld, and three slurmd on this machine."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The network sockets of real processes, from Linux's /proc."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Hosts for tests: an sshd for each, on a loopback address of its own, and the client's configuration for them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Folders of random images for `degan stats`, and their summaries."""
 
-from __future__ import annotations
-
 import numpy as np
 from PIL import Image
 

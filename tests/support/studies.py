@@ -4,8 +4,6 @@ All weights of a model are the number of its training, and a site's accuracy is 
 tell whose model and whose figures the organiser has got.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import dataclasses

@@ -1,7 +1,5 @@
 """A small regression task as a user writes it, and its learner, shard and evaluator."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset

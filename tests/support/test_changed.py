@@ -1,7 +1,5 @@
 """`make test-changed` selects the tests of the folders that a change touches."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The runner of `make mutants`, on a small project. Only `make mutants` checks the real tables."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

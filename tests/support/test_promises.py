@@ -1,7 +1,5 @@
 """The tests of README's promises stay in CI, seen from pytest runs on a small suite."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

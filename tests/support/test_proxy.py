@@ -1,7 +1,5 @@
 """The bad network of the fault tests behaves as its weather."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import socket

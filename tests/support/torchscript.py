@@ -1,7 +1,5 @@
 """PyTorch 2.16 has removed the functions of TorchScript."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

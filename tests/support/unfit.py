@@ -1,7 +1,5 @@
 """Nodes that cannot serve a run, one of each kind: real servers in another mode or state, and other servers."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The forms in which degan is distributed, each installed into a fresh environment."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A worker's loop around a runner that a test has built."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from degan.assemble import assemble

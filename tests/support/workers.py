@@ -13,8 +13,6 @@ and before anything of this step is saved:
     {0: "kill:N:FILE"} in no certain step: the process kills itself at its first file operation once FILE has N lines
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ The world notes the arguments of constructors and functions, by their names, at 
 setting that is dropped anywhere on its way does not arrive. Data, Redis and the metrics' classifier are stand-ins.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys
@@ -49,6 +47,7 @@ from degan.storage.runs.lines import parse as parse_lines
 from degan.training import losses
 from degan.training.gan_pair import GanPair
 from degan.utils.seeds import spawn_seed
+from degan.utils.signatures import signature_of
 from degan.worker import __main__ as worker_main
 from peers.bus.redis.bus import RedisBus
 from peers.codecs.quantised import Int8
@@ -158,7 +157,7 @@ class Calls:
         self._patch.setattr(kind, name, self.noted(inspect.getattr_static(kind, name), key))
 
     def noted(self, function: Callable, key: str, instead: Callable | None = None) -> Callable:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
 
         @functools.wraps(function)
         def noted(*arguments: Any, **named: Any) -> Any:

@@ -1,7 +1,5 @@
 """Logistic regression on the clinics in plain PyTorch: the oracle of what a run must compute."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -3,8 +3,6 @@
 Each site has its own data, run folder and signals. The sites share a ledger, as those of one machine do.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

@@ -1,7 +1,5 @@
 """Settings of two workers that divide one small file of images."""
 
-from __future__ import annotations
-
 import degan.settings
 from degan.settings.dotted import with_values
 from tests.wiring.relay import CLASSES, patients_of, write_data

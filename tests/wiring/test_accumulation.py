@@ -1,7 +1,5 @@
 """`optimiser.accumulate` against a plain loop, where it divides neither an epoch nor the batches that are skipped."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.nn.functional as F

@@ -1,7 +1,5 @@
 """No patient is in two parts: in a split, in folds, and after a start from an earlier run's weights."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

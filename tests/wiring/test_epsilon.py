@@ -1,7 +1,5 @@
 """What the sites of a private run release, against the recipe in NumPy and the Gaussian mechanism in SciPy."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections import Counter

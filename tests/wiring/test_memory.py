@@ -1,7 +1,5 @@
 """A worker releases what it holds for a round: its arrays do not grow with the steps."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import types

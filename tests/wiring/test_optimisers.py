@@ -3,8 +3,6 @@
 SOAP is AdamW until its first eigenvectors arrive; tests/degan/training/test_soap.py compares its later steps.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 

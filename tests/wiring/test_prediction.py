@@ -1,7 +1,5 @@
 """A new volume is cut and scaled as the run's `data` block says, against the same steps in NumPy."""
 
-from __future__ import annotations
-
 import nibabel
 import numpy as np
 import pytest

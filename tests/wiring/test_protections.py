@@ -3,8 +3,6 @@
 `may_send` restates docs/outgoing.md and privacy.md, and asks degan nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """`peers` and `bus.max_workers`: what is tuned or divided follows the first, and whom a worker expects the second."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

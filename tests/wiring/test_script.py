@@ -3,8 +3,6 @@
 A process has one script, so here each thread stands in for a process, also for the runs without peers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

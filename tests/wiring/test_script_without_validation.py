@@ -1,7 +1,5 @@
 """The script of `test_script` without its validation, so that nothing speaks for the lone model."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan

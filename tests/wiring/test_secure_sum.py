@@ -1,7 +1,5 @@
 """Secure sums among four clinics, of which three are enough: the model, the messages, and the thresholds."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import msgpack

@@ -1,7 +1,5 @@
 """From `degan submit` to the workers that the sites' services start, with the relay in memory."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import functools

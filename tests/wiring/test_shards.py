@@ -1,7 +1,5 @@
 """The plan counts the images that a worker really has: all of its own data, or a share of one dataset."""
 
-from __future__ import annotations
-
 import pytest
 
 from degan.assemble import build_setup

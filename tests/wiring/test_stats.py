@@ -1,7 +1,5 @@
 """`min_count` counts patients in every figure of a site's statistics, however many images they have."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The model of a stopped training, from a site's checkpoint to the organiser's folder."""
 
-from __future__ import annotations
-
 import shutil
 
 import torch

@@ -1,7 +1,5 @@
 """Three unequal worker processes run a script by the clock. NumPy repeats the run from what the script has recorded."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -1,7 +1,5 @@
 """A federated run of three clinics: its joint, best, lone and personal models, and every figure about them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -5,8 +5,6 @@ python -m benchmarks.more_workers.gan_speed --data DIR --results new.jsonl   rac
 python -m benchmarks.more_workers.gan_speed --data DIR --real CHECK          real processes; needs root
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Iterator

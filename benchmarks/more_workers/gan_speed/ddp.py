@@ -4,8 +4,6 @@ PyTorch's DDP holds the generator, and the discriminator is local. The last line
 backward passes, without and with the all-reduce.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

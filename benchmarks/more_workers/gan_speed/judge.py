@@ -1,7 +1,5 @@
 """The DINOv2 metrics and the utility of a generator, on one set of images."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real processes, which check the simulation. Each has a network namespace with the home link, so they need root."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

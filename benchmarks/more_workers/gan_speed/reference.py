@@ -4,8 +4,6 @@ Machines differ in speed, and one machine's speed varies. The link weighs more o
 other networks for it. So a few steps of a fixed run scale the times of this machine.
 """
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The table and the plot of the stored races."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 A machine is one reference core. The simulated clock ends a run and decays its rates, as `run.minutes` does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ those of a real run on any link, and `benchmarks.more_workers.gan_speed.timeline
 With `mode.local_time_s`, the caller says how many batches each worker finishes in a pass.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Each host has one link, which carries its rate in each direction at once. The model has no loss, and no slow start.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from peers.doctor.link import Link

@@ -7,8 +7,6 @@ DATA has MNIST/raw. All runs take about 15 CPU-minutes. Every finished run is a 
 so the command can be stopped and started again.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import sys

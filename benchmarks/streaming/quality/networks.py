@@ -1,7 +1,5 @@
 """MLPs and Adam in NumPy, on views of one vector. At this size a step is several times faster than in PyTorch."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

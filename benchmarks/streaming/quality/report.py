@@ -1,7 +1,5 @@
 """The tables and the plot. Asking for a table simulates the runs that it lacks."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 

@@ -7,8 +7,6 @@ The link carries one round at a time, for the round's share of `mean_cost`; its 
 waits if a mean is due and has not arrived. The means after the last pass are not counted, for any setting.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import NamedTuple

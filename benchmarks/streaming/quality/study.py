@@ -1,7 +1,5 @@
 """Which settings are tried, how the best is chosen, and the file of stored runs."""
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

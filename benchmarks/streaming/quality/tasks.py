@@ -1,7 +1,5 @@
 """The GAN that is trained beside the language model of `text`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

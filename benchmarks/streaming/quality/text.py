@@ -1,7 +1,5 @@
 """A character-level language model. It needs only NumPy, so that other systems' workers can train it too."""
 
-from __future__ import annotations
-
 from pydoc_data.topics import topics
 
 import numpy as np

@@ -5,8 +5,6 @@ by its own metric, as does a worker that must not send its metrics because the r
 a stream, which evaluates its own model.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Mapping

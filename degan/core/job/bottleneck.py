@@ -1,7 +1,5 @@
 """Detects that training waits for its data, and estimates how many loader workers would fix that."""
 
-from __future__ import annotations
-
 import math
 
 # Data loading is a bottleneck if waiting takes at least this fraction of the training time.

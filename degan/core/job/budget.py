@@ -4,8 +4,6 @@
 unless an extension has begun the two stages of a generator again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ A worker's memory is counted in vectors: float32 copies of all its trained param
 `degan.core.job.footprint` has their number for each mode.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

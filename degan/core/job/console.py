@@ -1,7 +1,5 @@
 """A worker's log on standard error: timestamped lines, JSON or a progress bar. See `degan.utils.logs`."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

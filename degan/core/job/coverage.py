@@ -5,8 +5,6 @@ newcomer for which none is left shares that of worker `number mod shards`. If sh
 those that stay vacant for an epoch. Each worker derives this from the members that it sees, so nothing is sent.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writes the files that describe a run when a worker starts: settings, code, data, machine and real samples."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Turns the errors that the user can fix into one line with cause and fix."""
 
-from __future__ import annotations
-
 import errno
 
 from degan.errors import UsageError

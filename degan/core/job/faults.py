@@ -4,8 +4,6 @@ Without the variable nothing is injected. `peers.chaos.faults` has the grammar, 
 publishing. Attacks are applied where the message is built.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -4,8 +4,6 @@ The numbers are those of `python -m benchmarks.resources.memory` for two workers
 other parts, slacks and codecs add is counted from the vectors that they keep in flight.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from degan.settings.schema.experiment import Experiment

@@ -7,8 +7,6 @@ A worker that has finished writes a finish mark to its node, with the digests of
 `degan.core.runtime.final_model` is the protocol at the nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 

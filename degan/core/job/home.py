@@ -1,7 +1,5 @@
 """A worker's folder `wN` in the run folder. A lock on its file `pid` allows one process at a time."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

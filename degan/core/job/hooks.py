@@ -6,8 +6,6 @@
 Hooks do not run inside a step, and do not call each other. Each incarnation has its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass, field
 from pathlib import Path

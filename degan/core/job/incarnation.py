@@ -1,7 +1,5 @@
 """One incarnation of a worker: set up, lock the folder, do the job, and map its outcome to an exit code."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

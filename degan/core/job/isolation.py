@@ -18,8 +18,6 @@ While a worker with `stop` is alone it deletes no checkpoint, so that the run ca
 workers have, as a private run must. That does not hold for a run with room for newcomers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from degan.settings.schema.experiment import Experiment

@@ -4,8 +4,6 @@ A worker that finds a model with more work takes it. Each also records its diges
 compare the workers that could not reach each other (`degan.storage.runs.final_weights`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

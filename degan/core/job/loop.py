@@ -6,8 +6,6 @@ At a sync point (an evaluation, a snapshot, a checkpoint, the end) the mode firs
 statistics, so that images, metrics and checkpoints describe the same model.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

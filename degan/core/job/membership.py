@@ -1,7 +1,5 @@
 """For runs in which peers may be absent: waits instead of training alone, and records the worker's attendance."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ They go to the run folder, the trackers, the worker's node and the progress line
 training.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """What `degan.assemble` has decided for one worker. The core calls these objects, and never asks which they are."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 

@@ -4,8 +4,6 @@ The loop only accumulates each step's losses. A separate thread formats the outp
 training, and a long evaluation or wait is still shown. The thread also warns of each symptom once per incarnation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

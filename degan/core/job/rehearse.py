@@ -1,7 +1,5 @@
 """Tries a custom algorithm before any worker starts, so that an error is shown only once."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import traceback

@@ -1,7 +1,5 @@
 """A worker's generated and real samples as images, in the same layout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

@@ -15,8 +15,6 @@ Invariants: an interim checkpoint holds a state that the training had, and chang
 continues.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import dataclasses

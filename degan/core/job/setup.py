@@ -1,7 +1,5 @@
 """Builds one worker's data, shard, learner and evaluator from the settings."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import logging

@@ -12,8 +12,6 @@
 A lower row overrides a higher one, and the run's last step is never a stop.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 

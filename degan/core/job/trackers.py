@@ -12,8 +12,6 @@ A metric keeps its stored name, and the tracker gets its label and direction onc
 A tracker that fails is disabled from then on, and the training continues.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

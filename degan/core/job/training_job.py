@@ -1,7 +1,5 @@
 """The job of a worker that trains: find its checkpoints, open its runner, and run the loop."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

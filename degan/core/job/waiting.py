@@ -4,8 +4,6 @@ The remedy for a slow peer and for a slow link is the same: passes by the clock 
 wait. The worker then trains instead of waiting.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

@@ -1,7 +1,5 @@
 """What a worker trains, as its loop sees it. `degan.core.job.setup` builds one from the settings."""
 
-from __future__ import annotations
-
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence

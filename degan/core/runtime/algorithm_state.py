@@ -6,8 +6,6 @@ the value was a Python number, a numpy scalar or an array, its dtype, shape and 
 An array that `start` created and that was never replaced is filled in place, so views of it stay valid.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """The runner of `Algorithm`: the workers train independently. Each stops by itself, and waits for nobody."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

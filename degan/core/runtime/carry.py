@@ -3,8 +3,6 @@
 It is sent with a joiner's state. Rounds with a leader have none, and use `degan.core.runtime.rounds.joiners`.
 """
 
-from __future__ import annotations
-
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.training import names

@@ -1,7 +1,5 @@
 """How far the workers' checkpoints may drift apart when saving is no barrier, and how many each must therefore keep."""
 
-from __future__ import annotations
-
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 

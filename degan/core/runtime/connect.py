@@ -1,7 +1,5 @@
 """Connection setup for all modes: the bus, the values that must match across workers, and fault injection."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a worker passes to its runner."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple

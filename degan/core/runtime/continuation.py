@@ -1,7 +1,5 @@
 """Whether other workers continue a run beyond the result that this worker has, or could fetch."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

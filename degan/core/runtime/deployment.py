@@ -4,8 +4,6 @@ The classes here are for workers that one user starts, on nodes where a later ru
 `degan.assemble.deployment_of` chooses subclasses if each worker has its own operator and the nodes outlive the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any

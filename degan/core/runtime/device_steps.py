@@ -6,8 +6,6 @@ host from running far ahead, so the clock still measures the training, and a sto
 Invariant: every update is counted as usable when it starts, and uncounted if its report says otherwise.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence

@@ -4,8 +4,6 @@ An algorithm may be user code with a broad `except`. So an expired lease or an u
 an exception that `except Exception` does not catch, and is raised again when the method has returned.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import sys

@@ -9,8 +9,6 @@ Invariants: only the EMA changes. Workers that read the same sketches end with t
 not deliver, the others choose again without it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping
 

@@ -4,8 +4,6 @@ A worker's turn comes when no lower worker is still finishing, and none has post
 that cannot be read counts as dead, so a fault may repeat the evaluation but never drops it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

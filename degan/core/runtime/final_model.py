@@ -8,8 +8,6 @@ report (`degan.storage.runs.provenance`). If the sites end with slightly differe
 the offered models is taken. A slot is the worker number under which a site has written to the relay.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ That worker posts them on a board after the rendezvous. If not all workers follo
 has read, so the weights spread over the graph.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping
 

@@ -17,8 +17,6 @@ returns them. Every step passes the non-finite guard: a step that is not finite 
 those of `Algorithm.train`, unless the method returns them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np

@@ -11,8 +11,6 @@ that writes must be added here.
 noise is added before a vector is encoded, because the worker continues training from the noised one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

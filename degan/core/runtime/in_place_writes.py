@@ -9,8 +9,6 @@ kept, returned, or passed to degan is never compared, so reading costs what it w
 exception is a copy that only feeds an expression, as in `self.model - before`, which costs one more pass.
 """
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A worker's `Lifecycle`: its policy from the settings, and the sums and initial weights that precede training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
@@ -24,8 +22,9 @@ from peers.errors import BusError, StalledError
 from peers.membership.comparison import INFERRED
 from peers.membership.lease import live_leases
 from peers.membership.lifecycle import HasRoster, Lifecycle
-from peers.membership.rendezvous import POLL_S, Policy, Start
+from peers.membership.rendezvous import POLL_S, Policy
 from peers.membership.sides import History
+from peers.membership.start import Start
 from peers.options import Options
 
 # Smaller initial weights stay at the node, for a worker that starts again without its folder.

@@ -1,7 +1,5 @@
 """The interface of a runner: `Mode` is what the worker's loop calls, and `Runner` adds construction."""
 
-from __future__ import annotations
-
 import contextlib
 from abc import abstractmethod
 from collections.abc import Callable, Iterator

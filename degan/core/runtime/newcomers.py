@@ -1,7 +1,5 @@
 """A worker's directory of a run with `bus.max_workers`, kept in its folder; see `peers.membership.directory`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

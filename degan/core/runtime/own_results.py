@@ -8,8 +8,6 @@ Every model that stays at a node is found through a finish mark, which names its
 In the second case the worker is either late for a run, or begins another one. Its number finishes a run only once.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from degan.settings.schema.experiment import Experiment

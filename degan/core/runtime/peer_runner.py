@@ -1,7 +1,5 @@
 """What the runners whose workers exchange in every step have in common: connect, meet, stop and close."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

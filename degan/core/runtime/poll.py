@@ -10,8 +10,6 @@ whose node does not answer is awaited until the membership drops it.
 `decide` waits for the choice. `submit` runs the same poll on a thread, so that the worker can train meanwhile.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """An algorithm class with its settings: what a runner runs. `degan.assemble` selects the class."""
 
-from __future__ import annotations
-
 import gc
 
 from degan.algorithms import Algorithm, AllExchange, GraphExchange, Received, Vectors

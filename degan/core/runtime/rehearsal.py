@@ -4,8 +4,6 @@ An algorithm does not declare its vectors. A stand-in learner has the real sizes
 is fast, has no side effects, and finds errors in user code before the workers meet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ Each runner computes them (`Runner.needs`) from the layout and limits of its tra
 worker prints them at its start, and the doctor compares them with a node's memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

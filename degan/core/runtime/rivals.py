@@ -4,8 +4,6 @@ The opponents are plain vectors. They are loaded into a second pair of networks,
 computing all pairwise losses. Conditional pairs generate samples of all classes in turn.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 

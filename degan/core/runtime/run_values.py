@@ -9,8 +9,6 @@
 `peers.membership.comparison` decides whose values hold. A worker takes them by beginning another incarnation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

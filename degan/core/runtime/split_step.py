@@ -4,8 +4,6 @@ The generator's gradient follows from the chain rule: a discriminator finds the 
 fakes, its feedback, and the generator propagates that back.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -1,7 +1,5 @@
 """Stand-in networks for a rehearsal: they have the sizes of a learner, compute nothing, and return constants."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, cast
 

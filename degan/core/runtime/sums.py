@@ -11,8 +11,6 @@ trains without a total: a worker waits, logs whom it waits for, and fails at its
 float64, and are sent losslessly.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any
@@ -30,7 +28,7 @@ from peers.bus.interface import Bus
 from peers.bus.states import state_layout
 from peers.errors import AbsentError
 from peers.membership.lease import live_leases
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 
 # The board of the total. A contribution's board is `sums.WORKER`.
 BOARD = "sums"

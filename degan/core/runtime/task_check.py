@@ -1,7 +1,5 @@
 """A trial run of the user's loss, metrics and optimiser on real batches, to find errors before the workers meet."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator

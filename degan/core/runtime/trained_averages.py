@@ -10,8 +10,6 @@ Each worker reports `Learner.untrained_averages`, a mask with one bit for each e
 Invariant: if all workers update an EMA, or none does, its mean is unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -4,8 +4,6 @@
 non-finite guard: a step without a usable gradient changes nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

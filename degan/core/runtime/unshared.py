@@ -1,7 +1,5 @@
 """A run in which every parameter is local has nothing to exchange, and runs as the local mode."""
 
-from __future__ import annotations
-
 import msgspec
 
 from degan.settings.schema.experiment import Experiment

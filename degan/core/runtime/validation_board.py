@@ -1,7 +1,5 @@
 """Shares the workers' validation metrics by a `degan.core.runtime.poll`, so that all choose the same best round."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -6,8 +6,6 @@ steps may make the variance positive again, so it is logged at once, and is an e
 step.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 

@@ -4,8 +4,6 @@ Members without fast random access are copied into one file beside the listing. 
 others on its machine wait.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """A member of an archive: the location of its bytes, and how to read them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import glob

@@ -4,8 +4,6 @@ Hugging Face stores an image as a struct of `bytes` and `path`, and the names of
 metadata. A plain binary column works too. The member of row 7 is called `row7/NAME`, or `row7` if it has no path.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import zlib

@@ -7,8 +7,6 @@ This module does not decode which row has which value. pyarrow does, and the two
 is not understood here cannot give a wrong image; its values are merely not located.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple

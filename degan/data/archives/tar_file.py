@@ -1,7 +1,5 @@
 """Lists a tar file. A compressed one has no random access, so its members are copied."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import tarfile

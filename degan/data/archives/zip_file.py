@@ -1,7 +1,5 @@
 """Lists a zip file. Its members are later read by their offsets, so that no other process parses the directory."""
 
-from __future__ import annotations
-
 import stat
 import struct
 import zipfile

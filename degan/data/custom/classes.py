@@ -8,8 +8,6 @@
 | None | no label; a dataset without labels has one class |
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

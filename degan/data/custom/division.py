@@ -1,7 +1,5 @@
 """Lists the items of a custom dataset for `degan.data.train_test`. They have indices instead of names."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

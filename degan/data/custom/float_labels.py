@@ -3,8 +3,6 @@
 The loss is tried on two items. If it accepts the targets as they are, they stay raw.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

@@ -11,8 +11,6 @@ An item is a sample, a pair (sample, label), or a mapping, named tuple or datacl
 `data.label_column` can name the label's key instead; the functions below take it as `column`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping, Sequence
 from pathlib import Path

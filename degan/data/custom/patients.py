@@ -1,7 +1,5 @@
 """The patients of a custom dataset: `data.group_by` names one of its attributes, or a key of its items."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -11,8 +11,6 @@ digest, unless a split by class or `data.classes` needs the labels. With `data.c
 each label as the index of its declared class.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Digests of a custom dataset's items. Finding duplicates takes a full pass, so large datasets skip it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import PurePath
 from typing import Any

@@ -4,8 +4,6 @@ A label is the second value of a tuple, or the value under the key that `data.la
 it is under `label` or, as a guess, under the first conventional name.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Mapping

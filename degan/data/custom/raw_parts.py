@@ -1,7 +1,5 @@
 """The splits of a raw dataset: maps their labels to the declared classes, and assigns samples to train or test."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from functools import cached_property

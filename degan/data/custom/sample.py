@@ -8,8 +8,6 @@
 | any other array or tensor | -1 to 1 for bytes; otherwise unchanged |
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Builds the `DataSet` and its sources from the user's `dataset` function."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -4,8 +4,6 @@ A `dataset(part)` function may know only "train" and "test", and return one of t
 therefore counts as a validation set only if it differs from both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Layouts with two readings. A warning names the reading that is taken, and the setting for the other."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """Builds the census of a folder (`degan.data.census`). Fingerprints are cached as the metadata of `check` is."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -8,8 +8,6 @@ next start opens only new and changed files. One process scans while the others 
 cache. Each decoding (`degan.data.folder.reading`) has its own cache.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging

@@ -10,8 +10,6 @@
 Do not add rules or words here. The callers warn of each guess, and drop any guess that the data contradicts.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace

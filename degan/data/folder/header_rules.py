@@ -1,7 +1,5 @@
 """The rules that the headers of all files decide together: which files are samples, and one common range for all CT."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The interface of an image format that Pillow does not read, and the metadata that a scan of any image gives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import BinaryIO, NamedTuple

@@ -10,8 +10,6 @@ Settings name the columns. By default the headers `label`, `split` and `patient_
 `conventions` guesses, with a warning. Ambiguous information is ignored with a warning, unless a setting requires it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

@@ -10,8 +10,6 @@ split or a class stops the run, because a wrong guess would train on the test se
 splits, folder names are not interpreted. A "role" is the standard name of a split: "train", "test" or "valid".
 """
 
-from __future__ import annotations
-
 import functools
 import glob
 import itertools

@@ -1,7 +1,5 @@
 """One-sentence warnings about a folder that is readable, but probably not what the user intends."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

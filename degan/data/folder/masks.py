@@ -3,8 +3,6 @@
 A guess is checked against the pixels, in every format: files that look like ordinary images stay.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections import defaultdict

@@ -4,8 +4,6 @@ A run folder is known by its records, wherever it lies. Only the entries that a 
 be `data.root` itself, or a class folder. The files of `degan generate` are known by `degan.data.generated`.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import os
 import re

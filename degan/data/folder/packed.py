@@ -5,8 +5,6 @@ Zip and tar files with folders or a label list are merged into one tree here.
 Parquet files and WebDataset shards, whose samples carry their labels, go to `rows`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

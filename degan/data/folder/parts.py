@@ -3,8 +3,6 @@
 A split column has precedence over the split folders.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Mapping, Sequence

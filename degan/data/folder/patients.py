@@ -3,8 +3,6 @@
 Without `data.group_by`, an ID that all images share is ignored, and a guessed column must have plausible patient IDs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from degan.data.folder import conventions

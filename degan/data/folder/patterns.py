@@ -4,8 +4,6 @@ As in `.gitignore`, a pattern matches a file, or a folder with all its content, 
 directly in the root. `*` and `?` match within one name, `**` matches across folders, and `[0-9]` is a character class.
 """
 
-from __future__ import annotations
-
 import functools
 import glob
 import re

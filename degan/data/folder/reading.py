@@ -1,7 +1,5 @@
 """The decisions by which a run decodes its files, and the image types that a header can state."""
 
-from __future__ import annotations
-
 import msgspec
 
 # The image types that a header can state: a cross-section, another acquired image, or a value of `data.extra_images`.

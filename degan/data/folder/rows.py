@@ -5,8 +5,6 @@ be called `train` or `a/b`. An image's path is `SHARD/MEMBER` under all settings
 the unpacked folder, so that both have the same order and hold out the same images.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """An archive below `data.root`: its images, and what its name says about its split."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -1,7 +1,5 @@
 """Builds the dataset of an image folder, and its sources. By default it has 1 channel if all files are greyscale."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections import Counter

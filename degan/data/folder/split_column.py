@@ -1,7 +1,5 @@
 """Finds the split column of a label list, and reads its values. An unknown value is named, and voids no test mark."""
 
-from __future__ import annotations
-
 from degan.data.dataset_summary import Unsettled
 from degan.data.folder import conventions
 from degan.data.folder.conventions import (

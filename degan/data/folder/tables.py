@@ -1,7 +1,5 @@
 """Parses the header and rows of a label list, as saved by various programs."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Callable, Collection, Sequence

@@ -3,8 +3,6 @@
 train/<class>/images/...    val/images/...    val/val_annotations.txt    test/images/...    wnids.txt
 """
 
-from __future__ import annotations
-
 import os
 
 from degan.data.dataset_summary import LeftOut

@@ -4,8 +4,6 @@ Links to files and folders are followed. An image is a file with the suffix of a
 format that Pillow reads, in any case. A file without a known suffix is identified by its first bytes.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import itertools

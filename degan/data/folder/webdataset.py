@@ -1,7 +1,5 @@
 """Groups the members of a WebDataset shard into samples: 7.jpg, 7.cls and 7.json are the image and the fields of 7."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """The text of one cell of a table, whether it is missing, and a block of such cells."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain

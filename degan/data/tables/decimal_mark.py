@@ -1,7 +1,5 @@
 """Decides whether the numbers that a table stores as text have a decimal point or a decimal comma."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

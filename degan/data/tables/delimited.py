@@ -1,7 +1,5 @@
 """Finds the separator of a CSV text, and splits it into rows."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from itertools import batched, islice

@@ -1,7 +1,5 @@
 """Reads the files that hold tables: text, which may be compressed, JSON Lines, workbooks and Parquet."""
 
-from __future__ import annotations
-
 import importlib
 import warnings
 import zipfile

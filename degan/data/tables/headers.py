@@ -1,7 +1,5 @@
 """Finds the header row of a table, and the column that a name means."""
 
-from __future__ import annotations
-
 import functools
 import re
 import unicodedata

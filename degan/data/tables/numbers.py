@@ -4,8 +4,6 @@ The text cells of a block are joined into one string, which needs little memory 
 Their notation is checked by shape: with the digits 2 to 9 replaced by 1, a column has few distinct cells.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -1,7 +1,5 @@
 """`degan.read_table`: the named columns of a table, as numbers or as text."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence

@@ -3,8 +3,6 @@
 None of these can be recognised with certainty. So each is reported, unless the user says what it is.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence

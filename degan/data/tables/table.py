@@ -1,7 +1,5 @@
 """Opens a table of any format as a header and blocks of cases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice

@@ -1,7 +1,5 @@
 """The budget of a comparison: what each worker may use up in a run. A run ends with the last step that fits."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

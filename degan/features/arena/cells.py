@@ -1,7 +1,5 @@
 """A cell is one simulated run: an algorithm, its settings and a seed. Its file name has a hash of all its inputs."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from pathlib import Path

@@ -3,8 +3,6 @@
 It builds the contest from the arena's command line, and runs the jobs that arrive on the descriptor.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import sys

@@ -6,8 +6,6 @@ algorithm is the best of the tuned baselines and their controls (baselines rerun
 settings alone cannot earn a claim.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

@@ -1,7 +1,5 @@
 """`degan arena FILE`: algorithms against the baselines, on simulated workers."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

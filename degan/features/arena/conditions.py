@@ -3,8 +3,6 @@
 Invariants: all random draws depend only on the seed, so all algorithms get the same machines and the same failures.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 import re

@@ -5,8 +5,6 @@ the user's algorithms, each baseline of its family runs once more, with that alg
 baseline equals its control, whatever its name and its defaults are.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import sys

@@ -1,7 +1,5 @@
 """The entries of a comparison, from command-line arguments: a file, a name, or `LABEL=name:setting=value,...`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

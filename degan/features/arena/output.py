@@ -1,7 +1,5 @@
 """The files of a comparison: a page, all points as CSV, and the tables as LaTeX and Markdown."""
 
-from __future__ import annotations
-
 import csv
 import io
 import math

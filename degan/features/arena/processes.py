@@ -5,8 +5,6 @@ them itself, which takes seconds, so it is reused for several jobs. Both get a j
 with nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ counts too; on the files that it opens while it is loaded and rehearsed; and on 
 A file that it first opens during a run is not known before, so the result stores that file's digest.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import functools

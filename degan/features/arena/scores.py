@@ -11,8 +11,6 @@ With a validation set, each measure also has the cost of the ranking metric on i
 Measuring costs no simulated time and no bytes, and changes no worker.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

@@ -4,8 +4,6 @@ The batches of a step are known from the rehearsal, and bytes and time only from
 ends there, and is rerun with the steps that fitted, so that a learning rate schedule has the right length.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import time

@@ -1,7 +1,5 @@
 """The results of a comparison as costs: lower is better, and a run that fails or misses the target costs infinity."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

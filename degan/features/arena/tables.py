@@ -1,7 +1,5 @@
 """A comparison as tables of text and as sentences, for the terminal and for every file."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ first setting in the search space, then the values of the next, and then the rat
 used up, or when a whole pass finds nothing new to try. Every algorithm has the same number of trials.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple

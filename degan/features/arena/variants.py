@@ -1,7 +1,5 @@
 """Variants of an entry's experiment: for tuning, with a different length, or as another algorithm's control."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from typing import Any

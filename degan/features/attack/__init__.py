@@ -4,8 +4,6 @@ To add an attack: add a module of that name here with a function `attack(evidenc
 `KINDS`, and a function `refusal(settings)` if the attack does not apply to every run.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 from types import ModuleType

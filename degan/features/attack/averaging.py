@@ -4,8 +4,6 @@ One neighbour is enough for this. The weights of several steps are averaged, fro
 attacked as one vector. The mean has much less noise, but is an older model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -4,8 +4,6 @@ The noise terms of `zip` cancel in the mean over all workers. All neighbours of 
 weights without noise, unless `own_noise` keeps a part of the noise at the worker.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 

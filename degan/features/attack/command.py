@@ -3,8 +3,6 @@
 The findings go into RUN/attacks.jsonl, from which the run's page and `degan compare` read them.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The privacy-utility trade-off: each run's metric against the success of membership inference on that run."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ has few distinct nearest neighbours, so the interval of `copied` is found by res
 Source: Chen et al., "GAN-Leaks", CCS 2020, the attack without the discriminator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

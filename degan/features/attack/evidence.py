@@ -5,8 +5,6 @@ the test set: otherwise an attacker would detect the classes of a shard, and not
 identifies subjects, both also belong to the same subject.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ Source: Pasquini et al., "On the (In)security of Peer-to-Peer Decentralized Mach
 in Watson et al., "On the Importance of Difficulty Calibration in Membership Inference Attacks", ICLR 2022.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

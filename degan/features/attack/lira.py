@@ -8,8 +8,6 @@ Source: Carlini et al., "Membership Inference Attacks From First Principles", S&
 variance for all samples, as the paper advises for few shadow models.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

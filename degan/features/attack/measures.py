@@ -8,8 +8,6 @@ A held-out sample may be paired with the members of several workers, and their s
 Therefore the bootstrap resamples the samples, not the scores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 An attacker who wants a few certain members needs no ROC curve. Half of the samples are members, so that chance is 0.5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

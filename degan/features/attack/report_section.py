@@ -1,7 +1,5 @@
 """The results of privacy attacks on a run, beside the model's utility."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from degan.reports import svg

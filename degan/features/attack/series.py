@@ -6,8 +6,6 @@ sample that is paired with the members of several workers is on the same side of
 Source: the attack of Zip-DL's evaluation (Biswas et al., PoPETs 2025); after Shokri et al., S&P 2017.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -7,8 +7,6 @@ membership.
 Source: Yeom et al., "Privacy Risk in Machine Learning", CSF 2018; Hayes et al., "LOGAN", PoPETs 2019.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from degan.features.attack.evidence import Evidence

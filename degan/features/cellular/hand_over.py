@@ -1,7 +1,5 @@
 """A cell publishes its networks, whose generators the organiser combines into a mixture. A late cell trains on."""
 
-from __future__ import annotations
-
 from degan.core.job.hand_over import HandOver
 from degan.storage.runs.provenance import RESULT
 from peers.bus.interface import Bus

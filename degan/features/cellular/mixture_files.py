@@ -12,8 +12,6 @@ The networks' settings are in the run's `experiment.yaml`, of which an ensemble 
 Invariant: `mixture.yaml` names only complete files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Each generator makes samples from the same latents once, and the moments of thei
 moments of the mixture are the weighted sums, so updating the weights needs no sampling and no forward pass.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a cell sends."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from degan.outgoing.kinds import BY_NAME, always, is_custom

@@ -4,8 +4,6 @@ Invariants: the seed, the cell and the generation determine all random draws, ap
 random generator is saved with the learner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace as replace_fields
 from typing import Any

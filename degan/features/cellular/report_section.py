@@ -1,7 +1,5 @@
 """Cellular coevolution: the grid, the lineage of the generators, and the mixtures."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ Between two generations the learner holds the first individual of each role, for
 joiners.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from functools import partial

@@ -12,8 +12,6 @@ MONOCHROME1 is inverted afterwards, and a cross-section is reoriented (`geometry
 patient, only hashes of three identifiers are kept, to split train and test data by patient, study or series.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import logging

@@ -4,8 +4,6 @@ Of pydicom's own plugins only pylibjpeg-libjpeg reads 12-bit JPEG, and that is u
 `is_available` and `DECODER_DEPENDENCIES`.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 from typing import Any

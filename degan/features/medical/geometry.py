@@ -11,8 +11,6 @@ the patient, so prone and feet-first scans need no special rule. An oblique slic
 90 degrees to the nearest of these views, without resampling.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

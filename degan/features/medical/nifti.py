@@ -4,8 +4,6 @@ A volume is sliced in the plane `data.plane`. By default, thick slices and thin 
 other volumes are sliced axially. A single slice stays one slice. Only the first volume of a time series is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple

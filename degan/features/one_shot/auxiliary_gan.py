@@ -3,8 +3,6 @@
 Its state, including its random generators, is saved in the worker's checkpoints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -9,8 +9,6 @@ gone, has passed this batch and does not keep it any more, or takes twice as lon
 for a batch that will not come.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math

@@ -3,8 +3,6 @@
 They need no Redis and no peer. An interrupted stage resumes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import degan.settings

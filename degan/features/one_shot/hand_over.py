@@ -1,7 +1,5 @@
 """A site publishes its student for the organiser. A late site trains a student from the bundles."""
 
-from __future__ import annotations
-
 from degan.core.job.hand_over import HandOver
 from degan.features.one_shot import student
 from degan.storage.artifacts.rebuilding import load_student

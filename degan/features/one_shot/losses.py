@@ -8,8 +8,6 @@ J is the disagreement of T and S: this term favours images that the student stil
 Source: Yin et al., "Dreaming to Distill: Data-free Knowledge Transfer via DeepInversion", CVPR 2020 (arXiv:1912.08795).
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -4,8 +4,6 @@
 GANs. Both give the same images on every worker that has the same bundles and the same student.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

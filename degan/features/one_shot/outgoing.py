@@ -1,7 +1,5 @@
 """What a worker of the mode `one_shot` sends."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from degan.outgoing.kinds import BY_NAME, always

@@ -1,7 +1,5 @@
 """The vectors of a bundle: the teacher's weights and, optionally, the weights of its worker's small GAN."""
 
-from __future__ import annotations
-
 import msgspec
 
 from degan.features.one_shot.teachers import NETWORK, generator_settings

@@ -9,8 +9,6 @@ Invariants: a batch counts only once it has a record, so a pool that was interru
 batch. The images are memory-mapped: a large pool takes no more memory than the batches that are in use.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

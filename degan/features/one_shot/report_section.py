@@ -1,7 +1,5 @@
 """The students of a one-shot run beside their teachers: accuracy, time, learning curves and confusion."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from degan.reports import svg

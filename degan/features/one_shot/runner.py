@@ -1,7 +1,5 @@
 """The runner of the mode `one_shot`: an `OnEnd` with an auxiliary GAN beside the teacher, and a student at the end."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable

@@ -7,8 +7,6 @@
 Each stage saves its progress, can resume, and stops between two batches or epochs on request.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import json

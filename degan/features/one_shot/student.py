@@ -4,8 +4,6 @@ Every epoch is a pure function of the state before it, the pool, and the seed. T
 student that was interrupted repeats that epoch, and ends bitwise the same.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import math

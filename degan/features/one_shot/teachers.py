@@ -1,7 +1,5 @@
 """The teachers of a run as frozen networks, and their ensemble."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

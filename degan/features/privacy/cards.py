@@ -5,8 +5,6 @@ SHA-256 of its files. A run inherits the guarantee if it has read exactly these 
 the claim of whoever wrote the dataset: the digest detects changed files, but it is not a signature.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Iterator

@@ -9,8 +9,6 @@ preserves, and the rest. The symmetric parts have few dimensions and so little n
 so symmetric data gains even without `model.symmetry`, which drops the other parts outright.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

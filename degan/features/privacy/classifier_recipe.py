@@ -6,8 +6,6 @@ gradients, each divided by max(its norm, `CLIP`). All images are in each sum, so
 Sources: Abadi et al. (CCS 2016); Mehta et al., "Differentially Private Image Classification from Features" (2023).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`degan privacy FILE|RUN`: what the noise of an experiment guarantees, before or after it has run."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

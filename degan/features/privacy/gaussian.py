@@ -7,8 +7,6 @@ Sources: Balle and Wang, "Improving the Gaussian Mechanism for Differential Priv
 and Su, "Gaussian Differential Privacy" (2022).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ Source: Harder et al., "Pre-trained Perceptual Features Improve Differentially P
 Departure: there a network learns from the feature means alone.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import math

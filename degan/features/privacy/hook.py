@@ -1,7 +1,5 @@
 """A worker's part in a run with `privacy.epsilon`: it holds the run's budget from before the rendezvous to its end."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

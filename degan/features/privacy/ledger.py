@@ -23,8 +23,6 @@ Invariants: a charge is on the disk before `charge` returns, and none takes a pa
 another running worker has reserved.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math

@@ -11,8 +11,6 @@ Of two amounts for one run the larger counts, so no party can lower a ledger. A 
 hears of the first time, so each start of a worker also has an amount of its own, and a run costs at least their sum.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from collections.abc import Iterable, Iterator, Mapping

@@ -9,8 +9,6 @@ and the size of a result does not depend on the data. Side channels of floating-
 Sources: Dwork and Roth, "The Algorithmic Foundations of Differential Privacy" (2014); Dong, Roth and Su (2022).
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Sequence

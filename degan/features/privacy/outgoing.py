@@ -1,7 +1,5 @@
 """What a worker sends with `mode.noise` or `privacy.epsilon`: only what `MessageKind.with_noise` admits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from degan.outgoing.kinds import BY_NAME, always, combine

@@ -5,8 +5,6 @@ then enters the ledger in one write with its charge. Whenever a crash comes, an 
 kept, or was never sent and is ignored.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import secrets

@@ -4,8 +4,6 @@ Every statement of a run's unit is made from this record. Its counts stay at the
 `UnitCounts.kind` goes to a study's organiser and onto cards.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

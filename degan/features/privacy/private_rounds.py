@@ -9,8 +9,6 @@ A site answers a repeated stage with the bits that it has paid for (`paid_answer
 the questions that it has answered before, so these answers fit even if its arithmetic differs from a former leader's.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection

@@ -4,8 +4,6 @@
 run the unit of epsilon is stated as a rule; afterwards it comes from the run's records (`run_units`).
 """
 
-from __future__ import annotations
-
 import math
 
 from degan.features.privacy.gossip.releases import guarantee_gaps, noise_of

@@ -6,8 +6,6 @@
 Only `inputs` and `terms` see data, and they treat each image on its own. All else is post-processing.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence

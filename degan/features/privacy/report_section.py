@@ -1,7 +1,5 @@
 """The privacy guarantee of the noise, by graph distance and for each pair, beside the bounds that attacks prove."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """The unit of epsilon at each site of a run that has begun, from its workers' records or its sites' finish marks."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path

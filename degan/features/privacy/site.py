@@ -1,7 +1,5 @@
 """One site's part in a private recipe: its images as rows, its patients, and its ledger."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -10,8 +10,6 @@ So no setting of a study's organiser can make a unit smaller. A blank image iden
 patient who has no other image.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 

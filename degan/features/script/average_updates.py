@@ -1,7 +1,5 @@
 """Tracks which of a script's EMAs this worker has ever updated; see `degan.core.runtime.trained_averages`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

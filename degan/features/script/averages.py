@@ -9,8 +9,6 @@
 An EMA outside the model becomes one more network. Its tensors are paired with a network's by their order and shapes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ A round is an epoch, some optimiser steps, or some seconds. The weights are exch
 when the Trainer stops. degan imports neither library; a callback derives from the class of the one that is imported.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Any

@@ -8,8 +8,6 @@ Of an optimiser it has the state of the parameters, and what the optimiser itsel
 a step count. The learning rate and the other hyperparameters stay the site's.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Callable, Sequence

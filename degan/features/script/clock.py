@@ -1,7 +1,5 @@
 """Passes by the clock: when a pass of a script is over, and how much work it has done."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 A site may have its own on purpose, such as its class counts. So degan does not share them, but asks for `keep_local`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A resume loads the saved ones, as `load_state_dict` does in any script. A worker
 ones, so a difference is worth a warning. A fork takes the declared ones, at the saved position.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 from typing import Any

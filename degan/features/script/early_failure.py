@@ -1,7 +1,5 @@
 """Reports to the other workers that a script has failed before its loop."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 

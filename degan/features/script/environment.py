@@ -1,7 +1,5 @@
 """The environment variables of a script, and the processes of its other ranks."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

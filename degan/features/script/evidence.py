@@ -1,7 +1,5 @@
 """Tracks which weights a call of `degan.score` measures, so that no metric is attributed to another model."""
 
-from __future__ import annotations
-
 import warnings
 import weakref
 from collections.abc import Iterator, Mapping

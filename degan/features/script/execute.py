@@ -1,7 +1,5 @@
 """Executes the user's script in this process, as `python train.py` would, and sums up its error in one line."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 import traceback

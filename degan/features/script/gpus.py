@@ -5,8 +5,6 @@ A script names its device itself: `cuda`, `cuda:0`, or whatever a Trainer takes 
 stays valid, and the script may still set the variable or fork.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

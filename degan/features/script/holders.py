@@ -1,7 +1,5 @@
 """Finds the attributes and entries through which a script reaches its networks, such as `trainer.gan.G`."""
 
-from __future__ import annotations
-
 import collections
 import types
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """What a script's worker does after the last pass."""
 
-from __future__ import annotations
-
 import functools
 
 from degan.core.job.hooks import Outcome, Site, WorkerHook

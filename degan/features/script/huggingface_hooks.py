@@ -1,7 +1,5 @@
 """The hooks of `degan.huggingface_callback`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sized
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """The class names and the vocabulary of a Hugging Face model, on which the sites must agree."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Any

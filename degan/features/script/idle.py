@@ -14,8 +14,6 @@ Gradients and writes are known on the host. Values are read in every long pass, 
 start, and after a pass that seemed idle.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from typing import NamedTuple

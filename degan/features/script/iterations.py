@@ -1,7 +1,5 @@
 """The numbers that a script's loop yields, epochs or steps, and the round to which each belongs."""
 
-from __future__ import annotations
-
 import contextlib
 import operator
 from numbers import Real

@@ -1,7 +1,5 @@
 """What a script keeps across a resume besides its model: the objects of `keep=`, and the global random generators."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Iterator, Mapping, Sequence

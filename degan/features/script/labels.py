@@ -4,8 +4,6 @@ The names come from a site's data, so they stay there. For each set the sites co
 with their indices, and one of the names alone.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import operator

@@ -1,7 +1,5 @@
 """What the workers of a script need from a launcher. No torch."""
 
-from __future__ import annotations
-
 from degan.settings import Experiment
 from launch.worker_needs import WorkerNeeds
 

@@ -9,8 +9,6 @@ changed them. Tensors of float64 or complex numbers are copied after and before 
 its memory. During a pass the script's buffers are never read, so the runtime gets their latest copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

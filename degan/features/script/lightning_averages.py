@@ -5,8 +5,6 @@ sends its average in the last round, in place of its weights. The final model is
 replaces each site's average.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

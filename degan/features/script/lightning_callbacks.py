@@ -1,7 +1,5 @@
 """The other callbacks of a Lightning Trainer: their state, and the hooks that a resumed or late site owes them."""
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The hooks of `degan.lightning_callback`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from degan import user_code

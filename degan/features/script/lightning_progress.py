@@ -3,8 +3,6 @@
 Within an epoch the data is shuffled as it was, and the batches that are done are skipped.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from fractions import Fraction

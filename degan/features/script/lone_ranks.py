@@ -1,7 +1,5 @@
 """Refuses a script that a launcher runs several times without degan's workers, so that each process trains alone."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """The loop of a script that trains alone: the base of all that `degan.rounds` returns."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -4,8 +4,6 @@ When a rank fails, rank 0 gets only an error of the connection between them. So 
 worker's folder before it exits, and rank 0 reports that one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

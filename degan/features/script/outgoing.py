@@ -1,7 +1,5 @@
 """What a worker sends if the user's script trains."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from degan.outgoing.fields import UPDATES

@@ -1,7 +1,5 @@
 """The loop of `degan.rounds`, driven by the events of a Trainer of any library."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """What a joiner learns about its helper's schedules, and how it takes a scheduler that cannot be stepped there."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Source locations for errors: where a script has called `degan.rounds`, or has failed."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import sys

@@ -4,8 +4,6 @@ They communicate in a separate Gloo group, on the CPU and without the script's t
 hours.
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Says in a script's terms why its worker and a peer do not fit together. The workers compare only digests."""
 
-from __future__ import annotations
-
 from degan.errors import UsageError
 from degan.features.script.labels import describe_difference
 from degan.features.script.tensors import ScriptTensors

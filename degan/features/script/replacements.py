@@ -11,8 +11,6 @@ changes again. Until then:
 | is in a holder of an EMA, and changes, or the EMA has no holder left | warn |
 """
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Callable, Iterable, Mapping

@@ -7,8 +7,6 @@
 | as another rank of a worker | the weights of rank 0 |
 """
 
-from __future__ import annotations
-
 import math
 import os
 import secrets

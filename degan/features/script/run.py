@@ -1,7 +1,5 @@
 """Run the user's script in a worker's process, as `python train.py` would, and derive the worker's exit code."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import multiprocessing

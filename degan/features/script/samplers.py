@@ -4,8 +4,6 @@ For a secret order degan is not given the loaders, so it finds the live ones thr
 sampler that the script builds inside its loop, with its own seed, is not reseeded.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import Any

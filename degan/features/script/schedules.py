@@ -12,8 +12,6 @@ Passes by the clock have no pace, and neither has a scheduler that follows a met
 from its helper; otherwise they stay where they are.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import math

@@ -1,7 +1,5 @@
 """`degan.score`: a script's validation inside its loop, and its test after it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

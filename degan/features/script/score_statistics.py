@@ -3,8 +3,6 @@
 The cases are sorted by patient, so that two models are paired by patient in whatever order a loader has read them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -1,7 +1,5 @@
 """Loads the result of a run that a user's script trained: named tensors. Only the script defines the networks."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Mapping

@@ -6,8 +6,6 @@
 The heartbeat and network threads keep running, so a pass may take hours.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -5,8 +5,6 @@ float32, until `flush` rounds them and writes them back. So a pass moves only it
 it once, and computes bitwise what it would on a whole copy.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import itertools

@@ -4,8 +4,6 @@ A script may read its data for an hour first. The rendezvous cannot distinguish 
 would begin without it. A lock can: the system frees it however the process ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

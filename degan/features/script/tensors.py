@@ -13,8 +13,6 @@
 A tensor is looked up by its name each time, because a script may move or cast its networks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -1,7 +1,5 @@
 """The script's thread and the worker's thread take turns, so that only one of them touches the model at a time."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Callable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each worker posts the checksums of its weights after its first passes, and then 
 workers, the later one thus sees the other's, and nobody waits. Equal norms would not suffice: clipping gives them too.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from typing import Any

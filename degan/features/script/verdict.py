@@ -4,8 +4,6 @@ Each such run has its files in `wN/without-peers/NAME`, and its output in `wN/wi
 `degan.features.script.without_peers` is its loop, and `degan.features.script.files.rerun` keeps its files apart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

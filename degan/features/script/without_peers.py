@@ -11,8 +11,6 @@ step; a score counts for it only if the weights are bitwise the candidate's. The
 The worker and this process communicate through files in one folder. Rank 0 decides, and broadcasts its weights.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

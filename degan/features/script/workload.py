@@ -1,7 +1,5 @@
 """The workload of a script, which reads its data and measures its model by itself."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The leader's sum of one attempt. No I/O: a real leader and the arena (the simulator) share this code."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

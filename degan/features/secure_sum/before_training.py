@@ -7,8 +7,6 @@ The contributions are float64 of any magnitude, such as the squares of a table's
 192 bits, with a step of 2^-96, and are sent as 32-bit limbs, the lowest first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

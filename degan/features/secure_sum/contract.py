@@ -1,7 +1,5 @@
 """`degan.algorithms.OnRounds` under a secure sum: what `merge` gets, and the algorithms that are refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import NoReturn
 

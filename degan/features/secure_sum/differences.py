@@ -22,8 +22,6 @@ study count as other sites. Sums with differential privacy are not exact; the le
 The others see who waits. So other classes count as other samples, also at a site that has no sample of them.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

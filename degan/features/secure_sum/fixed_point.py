@@ -9,8 +9,6 @@ A range fills a quarter of its ring, and each site multiplies by its fraction of
 overflows. On the wire both parts are the bits of one float32 vector, the 64-bit words first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ The pins must outlive an experiment: if another site took over a seat unnoticed,
 service has one folder for all experiments, and `degan join` calls `carry_over`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

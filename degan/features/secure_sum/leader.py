@@ -9,8 +9,6 @@
 | too few sites are live | no round begins; the workers save and wait |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ pair's X25519 secret, its two seats, and a hash of the whole attempt, with the d
 site computes itself. So pair masks cancel only among sites that received the same request.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence

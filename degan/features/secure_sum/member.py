@@ -1,7 +1,5 @@
 """A member's side of a secure round: train, answer each attempt, and reveal the mask seed of the last one."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 

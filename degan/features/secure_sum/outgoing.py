@@ -1,7 +1,5 @@
 """What a worker sends with a secure sum, and what it must not."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from degan.outgoing.kinds import BY_NAME, always, describe_buffers, may_sum

@@ -1,7 +1,5 @@
 """The protocol of rounds whose answers are masked."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from pathlib import Path

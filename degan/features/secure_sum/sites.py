@@ -1,7 +1,5 @@
 """The live sites of a secure sum: their cards, and whether they are enough."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """What the secure sum of an experiment hides, and what it does not: a part of `protection.statement`."""
 
-from __future__ import annotations
-
 from degan.outgoing.policy import Outgoing
 
 

@@ -1,7 +1,5 @@
 """Keeps a site's exact sums and counts from leaving until its record allows them; see `differences`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path

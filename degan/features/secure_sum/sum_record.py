@@ -8,8 +8,6 @@ It belongs to the data, so it outlives runs and studies, in the folder `sums` of
 Invariants: a contribution is on the disk before it leaves the site, and it is compared and written under one lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Collection, Iterator

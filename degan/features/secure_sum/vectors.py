@@ -4,8 +4,6 @@ The counters are integer buffers, such as BatchNorm's count of batches. In plain
 which come from its own training. Here their changes enter the sum, and the rounded mean is applied.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """What a site is told before it sends anything: on the terminal, and as a page for its approver."""
 
-from __future__ import annotations
-
 from degan.features.privacy.protection import rows, statement
 from degan.features.privacy.run_units import RunUnits
 from degan.outgoing import generators

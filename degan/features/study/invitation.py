@@ -3,8 +3,6 @@
 It survives e-mail: line ends, spaces, quote marks and surrounding text are ignored, and a checksum detects truncation.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import contextlib

@@ -1,7 +1,5 @@
 """The options of a study's commands. Each `dest` is a parameter of the command's function."""
 
-from __future__ import annotations
-
 import functools
 import json
 from argparse import ArgumentParser

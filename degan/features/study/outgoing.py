@@ -1,7 +1,5 @@
 """What a site of a study sends, down to the fields of its report, and what a site that only tests must not."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads the models of `degan.core.runtime.final_model` without data: the sites say what to build the networks for."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple

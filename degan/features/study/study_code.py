@@ -4,8 +4,6 @@ Nothing here imports or executes the code. `degan join` runs it only once the si
 `--script`, and a service only once its operator has approved it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shlex

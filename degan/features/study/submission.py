@@ -5,8 +5,6 @@ type, the study's identity, and an experiment's number, expiry and the digests o
 site can add or alter an experiment, or replay one under another number or in another study.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Cross-site tests: the matrix of lone models (each trained at one site only), and the results of test-only sites."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from degan.features.verdict import model_tests

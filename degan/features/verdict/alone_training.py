@@ -5,8 +5,6 @@ that takes part in every step. If there is validation data, its best weights are
 mistaken for a benefit of training together.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

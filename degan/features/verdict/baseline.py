@@ -9,8 +9,6 @@ Both are tested on the worker's held-out data, and on every site's if all sites 
 Nothing here talks to a peer, or changes the worker's learner or shard.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -14,8 +14,6 @@ For a fold, each candidate is made again without its patients, and trains for as
 on the validation data. Only a pretrained classifier's joint model can be made again too, from the sums.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

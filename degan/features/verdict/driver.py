@@ -4,8 +4,6 @@ A `Subject` knows how to train without peers: `degan.features.verdict.baseline` 
 script brings its own. By then the worker has saved its model and left its peers, so the training never waits for this.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Computes a worker's verdict after its last step; with `run.cross_test` the sites also test their lone models."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Iterator

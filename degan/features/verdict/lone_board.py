@@ -5,8 +5,6 @@ posts a heartbeat on the board `lone_state`; then it posts the model on `lone_mo
 state. A site waits for a peer only while that peer shows signs of life, so an absent site delays nobody.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

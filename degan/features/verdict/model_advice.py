@@ -1,7 +1,5 @@
 """Advice on which model a worker should use for which data, shared by the report and the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

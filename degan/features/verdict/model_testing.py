@@ -3,8 +3,6 @@
 A lone model is one that a site has trained on its own data only, for its verdict.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterator

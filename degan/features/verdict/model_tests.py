@@ -1,7 +1,5 @@
 """The results of named models on one site's test data: `wN/tests.json`, and the matrix of all sites."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """What a worker sends for `run.cross_test`."""
 
-from __future__ import annotations
-
 from degan.outgoing.kinds import always
 from degan.outgoing.policy import MessageKind, OutgoingPolicy, WithNoise
 

@@ -4,8 +4,6 @@ Each is a checkpoint without an optimiser, in `wN/alone/STEP` or `wN/personal/ST
 checkpoint and the checksum of its weights, so an outdated model is detected if training continues.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any, Literal

@@ -18,8 +18,6 @@ between zero and that of the lone model, which is measured. The choice subtracts
 clear only if it holds over that whole range. `benchmarks/verdict/personal.py` measures the regret.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Mapping, Sequence

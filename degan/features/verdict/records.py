@@ -1,7 +1,5 @@
 """A worker's verdict: its accuracy or custom metric after training alone and together, on its held-out data."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated, Any, Literal

@@ -1,7 +1,5 @@
 """Each worker's gain from training together: a summary, a table, and the results by class."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path, PurePath
 

@@ -1,7 +1,5 @@
 """Verdicts as text: the summary, the table and the notes, shared by the report and the terminal."""
 
-from __future__ import annotations
-
 import textwrap
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The values come from `degan.storage.runs.facts`. Runs are repeats if their data 
 differ only in the seed, the name and settings that are private to a host.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Runs on different data never share an axis. With many runs only the best are drawn; the tables list all.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

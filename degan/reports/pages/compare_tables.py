@@ -1,7 +1,5 @@
 """The tables of a comparison, as cells, as Markdown and as JSON."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence

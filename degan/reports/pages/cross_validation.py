@@ -1,7 +1,5 @@
 """Tabulates a cross-validation (a grid over `data.fold`), for local runs and for a study's experiments."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The data of a site in two runs is the same, different, or unknown. Content diges
 Without them, different counts or classes still prove a difference, but equal ones prove nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

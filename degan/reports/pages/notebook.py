@@ -1,7 +1,5 @@
 """Renders a run as notebook cell output: its state, its metrics, and the top of its report."""
 
-from __future__ import annotations
-
 from degan.reports.assessment import status_of
 from degan.reports.page import render
 from degan.reports.pages.run_page import render_report, render_sections

@@ -1,7 +1,5 @@
 """One row of the dashboard's list of runs: thumbnail, state, progress, metric and bytes sent."""
 
-from __future__ import annotations
-
 import math
 import time
 

@@ -4,8 +4,6 @@ A section is a function from a run to blocks, and is empty if the records lack i
 gets its section through its keys; no page checks a mode's name.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Iterable

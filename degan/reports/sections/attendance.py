@@ -1,7 +1,5 @@
 """The rounds in which each worker took part, in a run where workers may join and leave."""
 
-from __future__ import annotations
-
 from degan.reports.labels import Labels
 from degan.reports.text import count
 from degan.storage.runs import attendance, contributors

@@ -1,7 +1,5 @@
 """Results by class: a classifier's confusion matrix and accuracies, and the utility of a generator."""
 
-from __future__ import annotations
-
 from degan.reports.blocks import Block, Fold, Grid, Table
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_position

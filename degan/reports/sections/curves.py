@@ -1,7 +1,5 @@
 """Training curves: the primary metric at the top of the report, and the other metrics and the losses below."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The data of a run: the classes in each worker's shard, and the dataset as each worker loaded it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from degan.reports.blocks import Block, Fold, Grid, Heading, Table

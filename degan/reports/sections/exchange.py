@@ -1,7 +1,5 @@
 """A partial exchange at a glance: one sentence, and a diagram of its parts, its staleness and the bytes saved."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from markupsafe import Markup

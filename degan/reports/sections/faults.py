@@ -1,7 +1,5 @@
 """The faults of a run: silent workers, restarts, dropped messages, violations, void rounds, unreadable lines."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

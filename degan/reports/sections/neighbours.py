@@ -1,7 +1,5 @@
 """A run on a graph: the traffic on its edges, and the distance between the workers' weights."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The traffic between the workers: a summary of the bytes, and charts that are expanded if the run has a fault."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """How real a generator's images look, by DINOv2, and how many are copies; without DINOv2, what the page cannot say."""
 
-from __future__ import annotations
-
 from degan.reports.blocks import Alert, Block, Table
 from degan.reports.text import count, short
 from degan.settings.schema.data import POINT_DATASETS

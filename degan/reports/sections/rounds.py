@@ -1,7 +1,5 @@
 """The rounds of a run: leaders, answers, void rounds and discriminator swaps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from degan.reports.blocks import Figure, Table

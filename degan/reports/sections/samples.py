@@ -1,7 +1,5 @@
 """The images of a run: generated samples by step beside real ones, each worker's samples, and possible copies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from degan.reports.blocks import Block, CaptionedImage, Grid, Heading, SampleSlider

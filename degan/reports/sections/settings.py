@@ -1,7 +1,5 @@
 """The resolved settings of a run, and the versions of its software."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The status line and symptoms at the top of a run's page, and the launcher's log at the end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

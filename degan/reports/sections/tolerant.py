@@ -1,7 +1,5 @@
 """Tolerant access to records that may be damaged or of another version: a value of the wrong type reads as empty."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from degan.storage.runs.folder import Run

@@ -3,8 +3,6 @@
 Empty columns are omitted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from degan.reports.blocks import Block, Cell, Heading, Row, Table

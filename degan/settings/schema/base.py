@@ -5,8 +5,6 @@ is the docstring below it or below its type alias. All workers must agree on a s
 A pattern has a `description`, which completes the error "expected ...".
 """
 
-from __future__ import annotations
-
 from typing import Annotated, TypeVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """How the workers are connected, and where a worker's secrets are."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -3,8 +3,6 @@
 To add a split: its struct here, and its place in the union of `Data.split`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Annotated, Literal
 

@@ -4,8 +4,6 @@ A block with a `name` (or a split's `kind`) is a tagged union: the tag picks the
 other keys are allowed. Models, datasets and modes are looked up by the same tag.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Annotated, Literal

@@ -1,7 +1,5 @@
 """The networks, and how the workers train them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """What a site hides from the other sites."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Which of the user's files go to other machines."""
 
-from __future__ import annotations
-
 from degan.settings.schema.base import Private, Rate, Settings
 
 

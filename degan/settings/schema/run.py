@@ -1,7 +1,5 @@
 """How long a run is, and how often a worker writes something."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """How the user's own training script is run."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

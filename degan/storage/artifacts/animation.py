@@ -1,7 +1,5 @@
 """Writes interpolations as an animated GIF or WebP. Each frame is a grid with one sample of each path."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

@@ -12,8 +12,6 @@ skipped and logged.
     behind it:            hash -> manifest -> sync -> rename -> prune       (the commit; one at a time)
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

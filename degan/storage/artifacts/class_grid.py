@@ -1,7 +1,5 @@
 """A grid of images with one named row for each class. Generated and real images have the same layout."""
 
-from __future__ import annotations
-
 import functools
 import math
 import unicodedata

@@ -11,8 +11,6 @@ degan's own reader would fail on it or read something else:
 | `Cat` and `cat` | one folder on macOS and Windows | `Cat` and `cat_1` (its index) |
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ folder. The description is shared with the file, so it has no path, address, run
 reveals only the classes, the value ranges, and the formats and planes of the images.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Mapping, Sequence

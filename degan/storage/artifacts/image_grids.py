@@ -1,7 +1,5 @@
 """Renders samples as image grids or scatter plots, and writes PNG files atomically."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

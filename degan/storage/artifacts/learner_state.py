@@ -9,8 +9,6 @@ The one place that converts between a learner's vectors and the names in a check
 The network of a custom task is saved without its frozen parameters; see `degan.training.frozen`.
 """
 
-from __future__ import annotations
-
 import torch
 
 from degan import user_code

@@ -4,8 +4,6 @@ TorchScript is a pickled program, so degan never loads it. It reads the descript
 archive, and builds the network itself, as it does for safetensors. An ONNX graph runs in ONNX Runtime.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import zipfile

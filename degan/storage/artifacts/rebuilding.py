@@ -1,7 +1,5 @@
 """Rebuilds a network from a run's settings and stored tensors."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 

@@ -8,8 +8,6 @@ Images with units are stored in these, as a 16-bit PNG if that can hold them and
 and always has 8 bits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import itertools

@@ -3,8 +3,6 @@
 It has the tensors `ema.*` or `mixture.*`, and in its metadata the checkpoint's values that describe the network.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads the model of an earlier step, from a checkpoint or from a snapshot."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from degan.errors import DamagedError, UsageError

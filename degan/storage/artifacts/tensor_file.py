@@ -4,8 +4,6 @@ The library needs all tensors on the CPU at once, contiguous and untied, which t
 format is a header's length (8 bytes, little-endian), the header as JSON, and the tensors' bytes.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import json

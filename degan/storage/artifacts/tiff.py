@@ -1,7 +1,5 @@
 """Writes an image as an uncompressed TIFF file. Pillow writes neither int16 nor colour of more than 8 bits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """How many sites a run needs once it has begun, and so whether the others continue or wait when one drops out."""
 
-from __future__ import annotations
-
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 

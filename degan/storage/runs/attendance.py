@@ -3,8 +3,6 @@
 Where rounds have a leader, its record (`leader_record`) decides, and the worker's own notes only fill its gaps.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

@@ -7,8 +7,6 @@ Each line has a fixed length and is updated in place. So a message costs one sma
 lines a day, however many messages there are. A writer touches only its own lines, so writers may share a file.
 """
 
-from __future__ import annotations
-
 import datetime
 import errno
 import hashlib

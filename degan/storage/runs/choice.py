@@ -8,8 +8,6 @@ A round without such common data becomes the best one too, but the earlier one s
 and later rounds with its data must beat it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from pathlib import Path

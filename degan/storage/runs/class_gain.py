@@ -3,8 +3,6 @@
 A checkpoint's weights file has it in its metadata, and an export in its description.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

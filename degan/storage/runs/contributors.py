@@ -7,8 +7,6 @@ private recipe (`degan.features.privacy.private_rounds`). A worker's folder has 
     awaited.json        for a site's service, until the sum before training is complete: the seats that it cannot omit
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The launcher writes this file into the run folder, and each worker writes one in
 be on different hosts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib.metadata

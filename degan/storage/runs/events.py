@@ -16,8 +16,6 @@
 | the launcher's | stopped | worker | it was ended on request, before it could save |
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterable

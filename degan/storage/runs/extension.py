@@ -1,7 +1,5 @@
 """Applies `--minutes` to a run, by the time that its checkpoints have recorded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -9,8 +9,6 @@ Three rules hold everywhere:
   the leader's log records take precedence. Only the leader knows the number of answers.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import math

@@ -5,8 +5,6 @@ these, the flagged ones are a random choice among both, which gives Fisher's exa
 threshold was put between two held-out images' scores. With many held-out images it tends to the binomial test.
 """
 
-from __future__ import annotations
-
 import math
 
 # New samples are mistaken for copies in at most this share of all checks.

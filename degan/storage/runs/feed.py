@@ -1,7 +1,5 @@
 """Reads a run's growing stats.jsonl and metrics.jsonl into records; all readers use it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from degan.storage.runs import thinning

@@ -1,7 +1,5 @@
 """Whether the workers of a run have finished with the same weights, from the `weights` records of `events.jsonl`."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

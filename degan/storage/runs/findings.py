@@ -1,7 +1,5 @@
 """The results of privacy attacks: attacks.jsonl, one record per measure, written by `degan attack`."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable

@@ -9,8 +9,6 @@
 Missing files are empty. Lines that are not JSON objects are skipped and counted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -5,8 +5,6 @@ pooled out-of-fold predictions. It has no confidence interval: the folds share t
 unbiased estimate (Bengio and Grandvalet, 2004). The standard deviation over the folds describes the spread.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The images of a run folder: which of them a page shows, and their bytes."""
 
-from __future__ import annotations
-
 import fnmatch
 import os
 import re

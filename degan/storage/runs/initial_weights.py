@@ -1,7 +1,5 @@
 """Locates the weights file that `init_from` refers to, and a run's own copy of it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Writes a worker's log records to stats.jsonl and metrics.jsonl."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

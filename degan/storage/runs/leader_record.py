@@ -7,8 +7,6 @@ all their witnesses, and those led by a release that keeps no record.
 A set of rounds is an integer whose bit r stands for round r.
 """
 
-from __future__ import annotations
-
 import base64
 import zlib
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The four metrics of `run.metrics: [dinov2]` beside their values for real images, in words for a log or a page."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 A line that is not a JSON object (after a crash or a full disk) is left out and counted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ The lock file is beside the folder, so a run that fails to start leaves no folde
 process ends, also after `kill -9` or a power cut. On NFS it holds for all hosts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

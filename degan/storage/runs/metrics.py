@@ -13,8 +13,6 @@ and `is_validation` if the name could be that of a script's validation. In memor
 (`custom_name`), so it cannot clash, and `kind_of` needs only the name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

@@ -11,8 +11,6 @@
 Without a name, a command takes the worker's newest checkpoint, or the model of a given step.
 """
 
-from __future__ import annotations
-
 import argparse
 from numbers import Integral
 from typing import Any, Literal, get_args

@@ -3,8 +3,6 @@
 A checkpoint has them among its values, and a `.safetensors` file in its metadata, as a JSON list.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

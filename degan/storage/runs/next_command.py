@@ -1,7 +1,5 @@
 """The command that a user is likely to need after a run, quoted so that it runs as pasted."""
 
-from __future__ import annotations
-
 import itertools
 import shlex
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Such a folder has each site's records only at the steps at which it was polled, 
 This module reads the fields that general readers of a run folder need. Whoever polls defines the rest of the file.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, NamedTuple
 

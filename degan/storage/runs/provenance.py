@@ -7,8 +7,6 @@ reader trusts a slot's number:
     slots -> `slots_by_seat` -> `select_current` -> `agreed_model`
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import statistics

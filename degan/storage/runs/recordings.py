@@ -8,8 +8,6 @@ from its sender alone; in the last one it is an average of several workers, with
 In modes that exchange only once, the bundles (`wN/bundles/3.safetensors`) count as recordings of round 1.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -11,8 +11,6 @@ read at once and a folder that is followed while it grows. These rules always ho
 * For a metric, the last line of each step is kept. Metrics are never thinned.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Iterable

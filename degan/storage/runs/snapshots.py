@@ -4,8 +4,6 @@ At the limit a worker removes the snapshot whose neighbours are nearest to each 
 run about evenly. `degan.storage.artifacts.snapshot_file` has the format.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Whether a run is active or how it ended, derived from its locks, its steps and its events."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Tells a run's folders from those of another run of the same name, such as that of a start with a wrong number."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from degan.errors import UsageError

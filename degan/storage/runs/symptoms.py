@@ -4,8 +4,6 @@ The worker's log, the pages and the tables all use it. A symptom describes the c
 the run recovers. Durations are counted in batches, because in a mode with rounds one step may have many batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The steps are divided into at most `STRETCHES` intervals, and the last line of e
 two and they begin at step 0, so all workers keep the same steps, and thinning twice is the same as thinning once.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Sequence
 

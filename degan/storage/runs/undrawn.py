@@ -1,7 +1,5 @@
 """The steps in which nobody drew from some shards of a split dataset, as one worker saw them: `wN/undrawn.json`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path

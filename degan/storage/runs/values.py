@@ -1,7 +1,5 @@
 """The bounded numbers of stored and received results, the comparison of two, and when samples are too few."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal
 

@@ -4,8 +4,6 @@ Without a run key, values pass unchanged. The exception is an encrypted lease, w
 would reject all of this worker's entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

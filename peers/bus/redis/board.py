@@ -12,8 +12,6 @@ Invariant: a reader buffers at most the size of one state for an incomplete roun
 not read the rest of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -15,8 +15,6 @@ retain messages), and no Lua. XADD and XREAD carry the vectors, and use the zero
 | `stream_round`, `fetch_round`                | `peers.bus.redis.fetch`     |
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

@@ -7,8 +7,6 @@ A request for a chunk that does not exist yet waits at its node. The chunk then 
 written.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import Counter, deque

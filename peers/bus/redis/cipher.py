@@ -12,8 +12,6 @@ Encryption proves neither freshness (an older value of the same field also decry
 show as gaps in the numbers.
 """
 
-from __future__ import annotations
-
 import hmac
 import itertools
 import os

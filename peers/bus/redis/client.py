@@ -4,8 +4,6 @@ All client options are set here explicitly, because redis-py's defaults differ b
 inside the client, and a socket timeout that exceeds the one second for which a read may block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import threading

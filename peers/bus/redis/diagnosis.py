@@ -8,8 +8,6 @@ redis-py strips the code from an error (`OOM command not allowed` becomes `comma
 prefixes the error with the raw bytes of its command. `quote` restores the server's original text.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import re

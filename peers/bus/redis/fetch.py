@@ -4,8 +4,6 @@ Requests are pipelined, one for each entry. As many are in flight as the link de
 link is full, and the server buffers little for a thin one. A broken connection loses no entry that has arrived.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import deque

@@ -21,8 +21,6 @@ reader detect a restarted worker, or a Redis that lost its data. Without it, a c
 the same name would block forever without an error.
 """
 
-from __future__ import annotations
-
 # The TTL of a worker's keys in seconds, reset at each lease renewal.
 KEY_TTL_S = 3600
 

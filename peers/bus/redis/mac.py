@@ -5,8 +5,6 @@ HMAC-SHA256, under the run key, of the Redis key (which contains the run and the
 prove freshness.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 

@@ -13,8 +13,6 @@ where no peer expects it. A waiting worker therefore also searches these places:
 An ACL user with only a worker's permissions can search only the first of these.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

@@ -7,8 +7,6 @@ A node that has never answered is silent after one timeout. Any other may be beh
 if the first ping times out as well. Bulk transfers have their own connections and timeouts, and are never held back.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import threading

@@ -4,8 +4,6 @@ A refused worker never publishes an entry, and a duplicate worker has no lease. 
 node, which the others read along with the leases.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 An observer uses the credentials of one of the workers, and writes nothing but stop requests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """This worker's lease: the exclusive right to its number, renewed as long as the worker lives."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection
 from typing import Any

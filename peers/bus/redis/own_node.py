@@ -1,7 +1,5 @@
 """This worker's own Redis node. Commands are retried while the server is unreachable or full."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading

@@ -6,8 +6,6 @@ After that, a process prefers the route that worked last. TLS is end-to-end insi
 No message contains the value of `HTTPS_PROXY`, which may hold a password.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools

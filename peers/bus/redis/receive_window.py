@@ -8,8 +8,6 @@ deliver `FAST_RATE`. The limit follows the round trip, and never a measured rate
 link. It is lifted while transfers are fast.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

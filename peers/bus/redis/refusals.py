@@ -1,7 +1,5 @@
 """Counts and logs the entries, leases and states that the bus rejects."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

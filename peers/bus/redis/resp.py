@@ -7,8 +7,6 @@ exported view cannot be resized.
 Every size that a server announces is checked before memory is allocated for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

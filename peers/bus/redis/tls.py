@@ -9,8 +9,6 @@ options can neither replace nor weaken the run's own CA and certificate.
 A run with one secret for all workers needs no files; see `SecretConnection`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hmac

@@ -7,8 +7,6 @@ Only the node's own worker uses the socket; all others use host and port. A redi
 names begin with `ssl`; see `peers.bus.redis.tls`.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from dataclasses import dataclass, field

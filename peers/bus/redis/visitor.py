@@ -1,7 +1,5 @@
 """The access to a run's nodes of a worker that has no number yet. Its claim is the only write to another's node."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

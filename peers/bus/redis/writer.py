@@ -5,8 +5,6 @@ zero-copy connection of `peers.bus.redis.resp`. With a run key every entry is en
 the nonce counter (`peers.bus.redis.cipher`).
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial

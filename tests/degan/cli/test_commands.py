@@ -1,7 +1,5 @@
 """The commands after the training: generate, evaluate, report; and the help of `degan`."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

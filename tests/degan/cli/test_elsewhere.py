@@ -1,7 +1,5 @@
 """`degan evaluate` on data that a run never trained on, and natural sites on one machine."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import zlib

@@ -1,7 +1,5 @@
 """Exported networks: whole or not there, and a format that cannot hold one is named with another that can."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """How far a run is, and its end on request, by its folder."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

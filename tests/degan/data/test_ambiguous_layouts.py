@@ -1,7 +1,5 @@
 """A layout with two readings names both, and skipped files are counted."""
 
-from __future__ import annotations
-
 import io
 import os
 import struct

@@ -1,7 +1,5 @@
 """Zip, tar and Parquet files give the samples of their unpacked folder, or one line about what is wrong."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """The look at every picture before the first step: what is damaged stops, and what is known is not opened again."""
 
-from __future__ import annotations
-
 import io
 import os
 import threading

@@ -1,7 +1,5 @@
 """Data sets: shapes and ranges, the folder in odd forms, downloads once, and the resumable shard."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pickle

@@ -1,7 +1,5 @@
 """A study declares its data, and sites with different data then agree."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

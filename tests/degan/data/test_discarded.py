@@ -1,7 +1,5 @@
 """Every reader announces a crop, and a channel that it drops."""
 
-from __future__ import annotations
-
 import imagecodecs
 import nibabel
 import numpy as np

@@ -1,7 +1,5 @@
 """FEMNIST from LEAF's files: its samples by writer, its cache, and files that are something else."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

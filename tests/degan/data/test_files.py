@@ -1,7 +1,5 @@
 """Files that several processes want at once: whole writes, one holder of a lock, and their place."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pwd

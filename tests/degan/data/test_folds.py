@@ -1,7 +1,5 @@
 """Folds by patient: disjoint, covering, and independent of names and order."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

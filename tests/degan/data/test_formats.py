@@ -1,7 +1,5 @@
 """DICOM, NIfTI and .npz, on made-up files with known values and on those that pydicom and nibabel ship."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A run resumes with more images, and a new run starts from earlier weights."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

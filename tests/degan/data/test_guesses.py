@@ -1,7 +1,5 @@
 """Every guess about a folder warns with its setting, that setting gives the same data, and a wrong guess is dropped."""
 
-from __future__ import annotations
-
 import json
 import shlex
 

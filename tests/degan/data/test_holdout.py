@@ -1,7 +1,5 @@
 """Honest test data: patients, split columns, masks, and the columns of a label list."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The identity of the data: in the checkpoint, in the agreement of the workers, in the record of every data set."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Pictures whose classes are in a list: of StyleGAN's tool, of Hugging Face's folders, and of a spreadsheet."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The folders of a person's data: training parts, test parts, and doubts that stop instead of a guess."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

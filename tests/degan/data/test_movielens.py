@@ -1,7 +1,5 @@
 """MovieLens' ratings: cells and classes, the parts, and files that are something else."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Names of any bytes: two copies of the data on different systems are the same data."""
 
-from __future__ import annotations
-
 import json
 import os
 import unicodedata

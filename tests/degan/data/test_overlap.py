@@ -1,7 +1,5 @@
 """No model is measured on what it has trained on: copies of an image, and the images of a warm start."""
 
-from __future__ import annotations
-
 import shutil
 
 import msgspec

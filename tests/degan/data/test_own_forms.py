@@ -1,7 +1,5 @@
 """Own data in the forms in which people have it: arrays, lists, pairs, maps; labels and class names of any type."""
 
-from __future__ import annotations
-
 from collections import UserDict
 from dataclasses import dataclass
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Samples of an own dataset: pictures as the reader of folders has them, arrays and tensors as people have them."""
 
-from __future__ import annotations
-
 import io
 
 import numpy as np

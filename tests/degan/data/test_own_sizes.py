@@ -1,7 +1,5 @@
 """Own pictures of any size train, are measured and drawn: with a model that degan has, and with a classifier."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """The two parts of a data set: each sample is in one of them, with its own label, as in the files."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import pickle

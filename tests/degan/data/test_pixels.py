@@ -1,7 +1,5 @@
 """The values of pictures: every range is mapped by one rule over the whole data set, or the odd is told."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from PIL import Image, ImageOps

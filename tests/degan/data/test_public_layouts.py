@@ -3,8 +3,6 @@
 Each test names the source of its layout.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.degan.data.test_ambiguous_layouts import images, sizes, table

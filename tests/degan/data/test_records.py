@@ -4,8 +4,6 @@
 Pictures are PGM and PPM files, whose bytes depend on no library.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The splits are the same for all workers, disjoint and complete but for two, and refuse the impossible clearly."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import assume, given

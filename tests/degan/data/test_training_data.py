@@ -1,7 +1,5 @@
 """The training samples of a worker: from the settings to its batches, against scikit-learn and the disk."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 

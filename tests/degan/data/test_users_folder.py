@@ -1,7 +1,5 @@
 """A user's folder as it is: outputs among the images, colour profiles, further labels, and unknown split marks."""
 
-from __future__ import annotations
-
 import json
 import struct
 

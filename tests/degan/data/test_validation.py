@@ -1,7 +1,5 @@
 """The validation part: the data's own, or held out by patient; sites without test data; external data."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pytest

@@ -1,7 +1,5 @@
 """One fault of worker `VICTIM` in a run of rounds or on a graph, on real runners in threads or in the arena."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -3,8 +3,6 @@
 Each worker of a team has batches of its own, in which the classes are uneven. So the workers' gradients differ a lot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

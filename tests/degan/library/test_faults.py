@@ -1,7 +1,5 @@
 """The invariant of each published algorithm under the faults that a run survives, on real runners and in the arena."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import importlib

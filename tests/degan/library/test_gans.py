@@ -1,7 +1,5 @@
 """Each published algorithm trains the two networks of a GAN."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

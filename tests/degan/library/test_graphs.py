@@ -1,7 +1,5 @@
 """Published algorithms on a graph, against the lines of their papers in one process."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

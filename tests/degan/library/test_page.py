@@ -1,7 +1,5 @@
 """The page of the library names all algorithms, and the defaults of their settings."""
 
-from __future__ import annotations
-
 import functools
 import re
 from pathlib import Path

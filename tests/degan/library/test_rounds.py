@@ -1,7 +1,5 @@
 """Published algorithms in rounds, against the lines of their papers in one process."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

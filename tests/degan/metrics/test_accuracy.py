@@ -1,7 +1,5 @@
 """Accuracy, loss and accuracy by class on a test part of seven samples, by hand."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec

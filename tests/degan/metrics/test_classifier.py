@@ -1,7 +1,5 @@
 """The training of the metrics' classifier: its samples, labels and rate; and its features."""
 
-from __future__ import annotations
-
 import logging
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The comparisons of the metrics: by hand, on planted data, with feature networks that return a row of the picture."""
 
-from __future__ import annotations
-
 import math
 import sys
 from types import SimpleNamespace

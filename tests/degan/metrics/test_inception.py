@@ -1,7 +1,5 @@
 """Inception features against torch-fidelity's own command, wrong files, and the evaluator's metrics with them."""
 
-from __future__ import annotations
-
 import json
 import sys
 import warnings

@@ -1,7 +1,5 @@
 """The interval of one model's metric: equal to SciPy's for independent cases, and wide enough for patients."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from scipy import stats

@@ -1,7 +1,5 @@
 """KID, proximity, precision and recall, density and cover: pair by pair, and on sets whose answers are known."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Metrics: the distance against closed forms and torchmetrics, the cached classifier, the evaluator."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """A new metric is one row and one function: a copy of degan gets just these, and shows the metric everywhere."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

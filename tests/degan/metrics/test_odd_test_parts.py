@@ -1,7 +1,5 @@
 """Test parts that are sorted, small, or twice the same; and conditional generators of many classes."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pytest

@@ -1,7 +1,5 @@
 """The interval of a difference: it covers the truth, and claims nothing from little evidence."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from scipy.stats import binomtest, bootstrap, ttest_rel

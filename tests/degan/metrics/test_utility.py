@@ -1,7 +1,5 @@
 """The utility: it sees the labels of the samples, and disturbs nothing."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

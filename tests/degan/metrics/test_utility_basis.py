@@ -1,7 +1,5 @@
 """A utility says what it was computed from, with its interval."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Custom metrics are those of the whole part, as scikit-learn and torchmetrics compute them, and change nothing."""
 
-from __future__ import annotations
-
 import copy
 import math
 import random

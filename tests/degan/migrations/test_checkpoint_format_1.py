@@ -1,7 +1,5 @@
 """Checkpoints of format 1 become those of format 2: settings and the exchange's state have today's names."""
 
-from __future__ import annotations
-
 from degan.migrations.checkpoint_format_1 import OUTDATED, upgrade
 from peers.types import Cursor
 

@@ -1,7 +1,5 @@
 """Old names of settings are translated in a stored run, and refused in a user's file or with --set."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan.settings

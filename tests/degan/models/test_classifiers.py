@@ -1,7 +1,5 @@
 """The classifiers' networks: their layers by hand, and the samples that they refuse."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Networks that know classes: the formulas by hand, and a pair that learns which picture belongs to which class."""
 
-from __future__ import annotations
-
 import copy
 
 import numpy as np

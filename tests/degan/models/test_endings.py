@@ -1,7 +1,5 @@
 """Custom networks that end with an activation: corrected where that is exact, and else named in a warning."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.nn.functional as F

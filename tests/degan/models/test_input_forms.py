@@ -1,7 +1,5 @@
 """Custom pairs as people write them: with labels in `forward`, and with the latents of the DCGAN tutorial."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

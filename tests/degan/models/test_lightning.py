@@ -1,7 +1,5 @@
 """A module in Lightning's manner trains by its own methods, and all that is left out is named."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

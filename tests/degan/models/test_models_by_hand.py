@@ -1,7 +1,5 @@
 """Every pair against its layers written out as functions, by the names of their tensors; and their initial values."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Layers with spectral or weight normalisation keep their norm in the EMA and in an average of workers."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """What a joiner of federated rounds takes from its peers, and when that is refused; fleets in threads."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 

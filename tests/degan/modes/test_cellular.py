@@ -1,7 +1,5 @@
 """Cellular coevolution against its oracles: plain training, neighbours, equal runs, deaths, bad neighbours."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 

@@ -1,7 +1,5 @@
 """The claims of peers in small maps, at the border of the possible values."""
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 

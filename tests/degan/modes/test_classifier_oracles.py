@@ -1,7 +1,5 @@
 """A classifier in place of the pair: the same equalities, in every mode that trains one."""
 
-from __future__ import annotations
-
 import shutil
 
 import msgspec

@@ -1,7 +1,5 @@
 """The door to the peers: its arguments in each mode, and the faults of `DEGAN_FAULTS` in front of it."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Federated rounds: the oracles, rounds with missing workers, and the bytes of a round."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Federated averaging written by hand in plain torch: weights, moments, averages and rounding of every round."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec

@@ -1,7 +1,5 @@
 """Gossip against its oracles: the mean, the plain average, the published recurrence, equal runs, noise, deaths."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

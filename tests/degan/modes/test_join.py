@@ -1,7 +1,5 @@
 """Joining rounds that go on: the round to begin with, and no two workers that wait for each other."""
 
-from __future__ import annotations
-
 import threading
 import time
 from types import SimpleNamespace
@@ -12,7 +10,7 @@ import pytest
 from degan.core.runtime.rounds.recovery import join
 from peers.codecs.registry import CODECS
 from peers.errors import LeaseExpiredError, MessageError
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership

@@ -1,9 +1,6 @@
 """The base of the modes with a leader: settings, cohorts, terms and stops; workers in threads of one process."""
 
-from __future__ import annotations
-
 import copy
-import inspect
 import threading
 
 import msgpack
@@ -17,6 +14,7 @@ from degan.core.runtime.rounds import runner as rounds
 from degan.core.runtime.rounds import shared_vectors
 from degan.settings.schema.bus import Bus as BusSettings
 from degan.training.gan_pair import GanPair
+from degan.utils.signatures import signature_of
 from peers.errors import BusError
 from peers.membership import lifecycle
 from peers.options import Options
@@ -45,7 +43,7 @@ def test_every_setting_of_bus_and_mode_reaches_its_place(monkeypatch, mode):
         own = getattr(module, name)
 
         def build(*words, name=name, own=own, **named):
-            seen[name] = inspect.signature(own).bind(*words, **named).arguments
+            seen[name] = signature_of(own).bind(*words, **named).arguments
             return own(*words, **named)
 
         monkeypatch.setattr(module, name, build)

@@ -1,7 +1,5 @@
 """Modes with a leader under faults, in real processes: successors, returns, and equal models of all workers."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Restarts of workers of a mode with a leader in a critical round; fleets in threads of one process."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

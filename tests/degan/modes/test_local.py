@@ -1,7 +1,5 @@
 """The local mode and its guard call by call: applied gradients, restored statistics, counts and log lines."""
 
-from __future__ import annotations
-
 import copy
 
 import numpy as np

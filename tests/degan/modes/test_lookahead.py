@@ -1,7 +1,5 @@
 """`own: lookahead` against one process that follows the rule with torch.optim."""
 
-from __future__ import annotations
-
 import copy
 
 import numpy as np

@@ -1,7 +1,5 @@
 """MD-GAN: its oracles, swaps, faulty answers and bytes; fleets in threads of one process."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import threading

@@ -1,7 +1,5 @@
 """MD-GAN by hand with a missing answer, leader or discriminator; and its robust rules."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import threading

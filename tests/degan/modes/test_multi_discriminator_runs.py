@@ -1,7 +1,5 @@
 """MD-GAN in processes: runs with stopped, killed and resumed workers, among them the leader."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """The stated needs of a worker on its node's Redis, against its keys there after training."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """The needs of a worker on its node, in bytes: each mode's sums by hand, from the sizes of a small pair."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

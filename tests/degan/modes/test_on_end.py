@@ -1,7 +1,5 @@
 """Algorithms whose workers speak once, after their last step: parallel SGD, and one of a person's own."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

@@ -1,7 +1,5 @@
 """One-shot runs in threads: the exchange, what is left out, and workers that end anywhere and come back."""
 
-from __future__ import annotations
-
 import json
 import threading
 

@@ -1,7 +1,5 @@
 """Neutral settings equal the simple algorithm, with the real networks and the real optimisers."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

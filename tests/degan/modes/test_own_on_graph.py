@@ -1,7 +1,5 @@
 """Own algorithms on a graph: vectors that seldom change travel seldom, and results stay as they were."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 

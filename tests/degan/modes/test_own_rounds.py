@@ -1,7 +1,5 @@
 """An own algorithm in rounds has what MD-GAN has: an `ask` of its own, a swapped network, and states for a leader."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pytest

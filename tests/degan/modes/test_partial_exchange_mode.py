@@ -1,7 +1,5 @@
 """A step of partial exchange, from gradients to weights: Adam, the exchange and the moving average by hand in numpy."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

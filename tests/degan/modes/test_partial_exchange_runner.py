@@ -1,7 +1,5 @@
 """The runner of partial exchange beside a real peer on the memory bus: begin, join, stop, end, and what it loads."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 

@@ -1,7 +1,5 @@
 """One worker's part in a swap, with messages that are late, of another incarnation, after a goodbye, or missing."""
 
-from __future__ import annotations
-
 import math
 import threading
 

@@ -1,7 +1,5 @@
 """In a file of `--code`, a hook's name is that hook; a definition that may have it by chance is refused."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """A name in a file of `--code` that looks like a part, and that nothing uses, gets a warning."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

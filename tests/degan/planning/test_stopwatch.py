@@ -1,7 +1,5 @@
 """What the stopwatch counts as the time of a batch."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Small trained runs, and the command."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """No command takes a model's outputs for the data's classes by position without saying so."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Custom models get new data through the user's own dataset and loss, or as arrays."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

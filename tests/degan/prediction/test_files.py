@@ -1,7 +1,5 @@
 """An export is enough: for degan's commands, for `degan.load`, and for ONNX Runtime by itself."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The same voxels in every pair of formats: the probabilities of the training, or one note, or a refusal."""
 
-from __future__ import annotations
-
 import functools
 import json
 from pathlib import Path

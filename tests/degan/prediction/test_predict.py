@@ -1,7 +1,5 @@
 """`degan predict` gives what the model gives for the same files in training, whatever lies beside them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tracemalloc

@@ -1,7 +1,5 @@
 """A joint model of sites with different ranges and classes says so, and scales each site's images as in training."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

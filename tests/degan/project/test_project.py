@@ -1,7 +1,5 @@
 """Which files are uploaded with a script, and how their copy is updated and run."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A run's report as the tests read it."""
 
-from __future__ import annotations
-
 import html
 import re
 

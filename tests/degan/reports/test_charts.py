@@ -1,7 +1,5 @@
 """What a report draws, shows as a number or leaves out, and the measurements behind a learning curve."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

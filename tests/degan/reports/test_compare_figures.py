@@ -1,7 +1,5 @@
 """The comparison's and the rounds' figures against sums by hand, over records in which no two numbers agree."""
 
-from __future__ import annotations
-
 import json
 import re
 

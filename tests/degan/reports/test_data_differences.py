@@ -1,7 +1,5 @@
 """Comparisons say whether the data and the sites differ, from the data that a worker reads to the last format."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 

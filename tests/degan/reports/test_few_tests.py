@@ -1,7 +1,5 @@
 """The remark beside a Frechet distance from few test samples, on each page and in each table."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The first screen of a run's page: its state, its assessment, its samples, its quality; and what stays folded."""
 
-from __future__ import annotations
-
 import math
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The matrices of a run's network: who was behind, where discriminators went, and the events over time."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The pages of one host's folder: they tell what they have seen, and blame no worker whose records are elsewhere."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

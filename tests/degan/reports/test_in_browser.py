@@ -1,7 +1,5 @@
 """The pages in Chromium: the saved ones of a run, a comparison and a study, and the dashboard."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The neighbours of a gossip run in its page: the graph with its bytes, and a bound on the distance to the mean."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A page is one whole file, whatever the name of its folder is."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The report's figures against sums by hand: no two workers, and no two columns, have the same number."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

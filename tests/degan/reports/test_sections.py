@@ -1,7 +1,5 @@
 """Sections are shown where their keys are: a classifier's page, an unknown mode, and no mode's name."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

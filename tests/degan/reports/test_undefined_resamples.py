@@ -1,7 +1,5 @@
 """An interval whose metric is undefined in some resamples says so wherever it is shown."""
 
-from __future__ import annotations
-
 import math
 import re
 

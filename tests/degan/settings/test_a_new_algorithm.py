@@ -3,8 +3,6 @@
 A copy of degan gets a toy, and the test uses that copy as a person would.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The settings of an algorithm, read from the text of its class."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan.settings

@@ -1,7 +1,5 @@
 """The parts that a file of code takes over, found without running the file."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan.settings

@@ -1,7 +1,5 @@
 """The experiment file of a command without one: the word, the variable, the folder, or one line."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan.settings

@@ -1,7 +1,5 @@
 """`--minutes`, and lengths that are raised in the file: from the command to the settings of the resumed run."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The file with the graph of a run, as people and other programs save it."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

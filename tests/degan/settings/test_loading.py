@@ -1,7 +1,5 @@
 """Settings: bundled experiments work, a misfit is one line that names the key, and no other error is raised."""
 
-from __future__ import annotations
-
 import string
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A paper's name stands for a mode with the paper's settings, and has an experiment that learns."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The URL of a node: taken as all parts of degan read it, or refused by its part, never with its password."""
 
-from __future__ import annotations
-
 import string
 from urllib.parse import quote, unquote, urlsplit
 

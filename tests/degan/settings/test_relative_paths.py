@@ -1,7 +1,5 @@
 """A run finds its relative paths from any working directory."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The agreement of workers that meet: the kinds of blocks, the other agreed values, and their fingerprint."""
 
-from __future__ import annotations
-
 import re
 import threading
 from types import SimpleNamespace

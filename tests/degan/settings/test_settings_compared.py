@@ -1,7 +1,5 @@
 """Each setting is changed at one worker and at a resume, and is accepted or refused as docs/settings.md promises."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

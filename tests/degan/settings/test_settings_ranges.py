@@ -3,8 +3,6 @@
 The table pins ranges and defaults independently of the schema. A new setting needs no row; a row needs its setting.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

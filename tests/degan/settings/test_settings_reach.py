@@ -4,8 +4,6 @@ For each mode, the table has a row for every setting: the place where it must ar
 without a row fails the test. A setting that hides another (topk has no rounding) has an experiment of its own.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Callable

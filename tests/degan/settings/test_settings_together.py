@@ -1,7 +1,5 @@
 """Settings that do not fit together are refused by their key, and experiments one step away from that are accepted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

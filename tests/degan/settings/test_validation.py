@@ -1,7 +1,5 @@
 """A setting that does not fit: the right place of a key, the words of a choice, what was expected and what came."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """YAML as people mean it: the traps of YAML 1.1 are refused by their line, or read as everybody reads them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """`degan generate` with labels, as a dataset, and with the checks: on generators that memorise, and that do not."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

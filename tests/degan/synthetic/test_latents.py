@@ -1,7 +1,5 @@
 """Truncation and interpolation, against the run's network called by hand and SciPy's geometric slerp."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import imagecodecs

@@ -1,7 +1,5 @@
 """Samples of wide images come in the data's units: a generator that returns its training images restores the files."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

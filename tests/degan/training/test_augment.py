@@ -1,7 +1,5 @@
 """The random changes of images: what each policy may do, by hand, and that the generator learns through them."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.nn.functional as F

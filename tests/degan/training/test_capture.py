@@ -1,7 +1,5 @@
 """A recorded step trains as an eager one does, never waits, and is dropped if it cannot be trusted."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 

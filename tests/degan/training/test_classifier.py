@@ -1,7 +1,5 @@
 """The classifier: a step against plain torch, its losses by hand, its state, and its evaluation."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """`optimiser.accumulate` and `optimiser.mixed_precision` in the distillation of `one_shot`."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Learners whose tensors are far from the processor, as on a GPU: arrays are copies, and one copy ends a step."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The door between modules and flat vectors: views of parameters, gradients and buffers in module order."""
 
-from __future__ import annotations
-
 import copy
 
 import numpy as np

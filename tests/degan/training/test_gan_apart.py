@@ -1,7 +1,5 @@
 """The two networks of a GAN apart, as an algorithm has them in `self.gan`."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Patch discriminators, custom losses, several discriminator steps and paired training, against plain PyTorch."""
 
-from __future__ import annotations
-
 import copy
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The networks of a GAN against those of others, as an algorithm has them in `self.gan`."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The guard: values that are not finite are neither applied nor sent (fault 14), and a diverged worker stops."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The optimisers are those of torch.optim, bit for bit, without torch's compiler."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

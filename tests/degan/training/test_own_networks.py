@@ -1,7 +1,5 @@
 """Learner of a person in the learners: frozen parts, own modes, counts, and callbacks that leave no trace."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import random

@@ -4,8 +4,6 @@ Another degan may read these vectors: a worker of another release, a run with an
 are lists, and do not come from the pair's modules.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Mixed precision, accumulation, channels-last and backward passes within a loss, against plain PyTorch."""
 
-from __future__ import annotations
-
 import copy
 
 import numpy as np

@@ -1,7 +1,5 @@
 """bfloat16 on the worker's own GPU, with stand-ins for the GPUs: the first has it, the second is too old."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Learners that are threads of one process draw as if each had a process of its own."""
 
-from __future__ import annotations
-
 import threading
 
 import torch

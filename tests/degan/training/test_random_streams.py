@@ -1,7 +1,5 @@
 """The random numbers of a custom dataset and of dropout depend on neither the garbage collector nor other workers."""
 
-from __future__ import annotations
-
 import gc
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The recommender: its loss and gradient by hand."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """The estimate of a run's last step, and the schedule that follows it."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

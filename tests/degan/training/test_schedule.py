@@ -1,7 +1,5 @@
 """The learning rates of a run, step by step."""
 
-from __future__ import annotations
-
 import pytest
 
 from degan.settings.schema.models import Optimiser

@@ -1,7 +1,5 @@
 """Every setting of a classifier and of its training has its effect: the table is complete by construction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 A setting of these blocks without a row fails the test; those of modes, bus and run are in `test_settings_reach`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

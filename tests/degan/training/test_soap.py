@@ -1,7 +1,5 @@
 """SOAP against pytorch-optimizer's, and its state."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

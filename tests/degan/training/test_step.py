@@ -3,8 +3,6 @@
 Each comparison is relative to how far the training has moved the tensor, so a factor of a thousandth too much fails.
 """
 
-from __future__ import annotations
-
 import copy
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """A custom task on one worker: its steps against plain torch, its checkpoints, and its bad input."""
 
-from __future__ import annotations
-
 import collections
 import copy
 import functools

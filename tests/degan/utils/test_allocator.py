@@ -1,7 +1,5 @@
 """The allocator's limits, which some versions of glibc refuse."""
 
-from __future__ import annotations
-
 import types
 
 import pytest

@@ -1,7 +1,5 @@
 """Files and folders that are whole or absent: after an error, and after a death at each file operation."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

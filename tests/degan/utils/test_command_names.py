@@ -1,7 +1,5 @@
 """Hints name degan's commands as the person calls them."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """The frame of all commands: exit codes, one line for an error, streams that are closed or that nobody reads."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

@@ -1,7 +1,5 @@
 """The log of a command: what is shown, what is logged, and what a module's logger adds."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

@@ -1,7 +1,5 @@
 """The free memory of a host: the lowest of what is free there and of the limits of the control groups."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`~` in a path of a person: the home folder, or one line where this user has none."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

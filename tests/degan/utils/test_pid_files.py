@@ -1,7 +1,5 @@
 """The process that holds a file: no clock, no reused process id, no copy of the file."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Texts as people save them: encodings, line ends, and experiment files typed in another way."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan.settings

@@ -1,7 +1,5 @@
 """`degan doctor`: its findings on this host and the nodes, as a table and as JSON, and its exit code."""
 
-from __future__ import annotations
-
 import json
 import platform
 import socket

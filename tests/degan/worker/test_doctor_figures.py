@@ -1,7 +1,5 @@
 """The limits of the doctor for a host and its nodes: the figures that it passes on, and the sums that it shows."""
 
-from __future__ import annotations
-
 import re
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The fork server: the ends of its processes, on a Python with no more than POSIX has."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Workers as threads of one process: logs, exit codes and endings, with stand-ins for the workers."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

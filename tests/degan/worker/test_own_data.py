@@ -1,7 +1,5 @@
 """Own data in several workers: whose samples they read, and the random numbers of each."""
 
-from __future__ import annotations
-
 import random
 import sys
 

@@ -1,7 +1,5 @@
 """Runs that begin, and go on, without one of their workers, whose Redis does not answer either."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -1,7 +1,5 @@
 """`python -m degan.worker`: a person's mistake is one line and exit code 2, and leaves no files behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

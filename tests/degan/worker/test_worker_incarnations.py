@@ -1,7 +1,5 @@
 """The incarnations of a worker's process: their ends, the exit code, and the begin of the next one."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import signal

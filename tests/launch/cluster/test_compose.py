@@ -1,7 +1,5 @@
 """A folder for Docker Compose: valid by its schema, with a whole degan, and secrets that only its owner can read."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The program for Grid'5000, run with a stand-in for EnOSlib: what it reserves, and what it runs there."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The manifests of a run: valid by the schemas of Kubernetes, and what a worker finds in them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

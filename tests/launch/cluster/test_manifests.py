@@ -1,7 +1,5 @@
 """The filters of the templates: a reader of YAML gets every text as it was."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 from hypothesis import example, given

@@ -1,7 +1,5 @@
 """A training script and its arguments reach the workers of every launcher."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 

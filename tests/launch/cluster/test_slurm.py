@@ -1,7 +1,5 @@
 """A run as a job of a real Slurm with three nodes: stopped by a signal, queued again, and at its end as without it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

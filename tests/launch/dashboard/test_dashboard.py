@@ -1,7 +1,5 @@
 """The live page: what it shows, what changes while a run goes on, and the requests that it refuses."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Run folders of hosts as one run: the whole's report and comparison, and what is refused or told."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

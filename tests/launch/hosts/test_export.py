@@ -1,7 +1,5 @@
 """What `hosts` and `collect` copy from a host: no real image of its own data unless asked, and on any Python."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import tarfile

@@ -1,7 +1,5 @@
 """Workers on hosts as they are followed from here: every byte of their files, their last words, and an end in time."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import threading

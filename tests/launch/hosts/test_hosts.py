@@ -1,7 +1,5 @@
 """Runs on hosts by ssh: two real sshd, a killed worker, a broken connection, Ctrl-C, and hosts that do not fit."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

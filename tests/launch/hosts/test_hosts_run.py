@@ -3,8 +3,6 @@
 tests/launch/hosts/test_hosts.py has the same with real workers over a real sshd.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

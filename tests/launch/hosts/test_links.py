@@ -1,7 +1,5 @@
 """The measurement of links, with real agents on this machine and a stand-in for ssh."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

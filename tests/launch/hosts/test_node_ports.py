@@ -1,7 +1,5 @@
 """`--hosts` replaces a node's port only if it gives one."""
 
-from __future__ import annotations
-
 import degan.settings
 from launch.hosts.nodes import nodes_of
 

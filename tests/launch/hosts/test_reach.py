@@ -1,7 +1,5 @@
 """The address of a host for all hosts: found where ssh has been, or the reason why there is none."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import socket

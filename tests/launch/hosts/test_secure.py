@@ -1,7 +1,5 @@
 """The command `degan secure` end to end: workers train with its files, and no other user may do anything."""
 
-from __future__ import annotations
-
 import datetime
 import shutil
 import signal

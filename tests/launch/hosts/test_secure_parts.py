@@ -1,7 +1,5 @@
 """The pieces of a secured run: the folder of secrets, the nodes, certificates, and the refusals of `degan secure`."""
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import re

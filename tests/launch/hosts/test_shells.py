@@ -1,7 +1,5 @@
 """Hosts whose login shells are no clean pipes: what they print, read, forget and replace, and what a person sees."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

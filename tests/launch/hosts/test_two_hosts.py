@@ -4,8 +4,6 @@ Run by root on Linux: pytest -m slow tests/launch/hosts/test_two_hosts.py. The f
 folder, and their pages can be looked at.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """What `degan hosts` puts on the network: real sshd, Redis and workers, in a network namespace of the test's own."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import re

@@ -1,7 +1,5 @@
 """The launcher's fleet with stand-in processes: the workers that are asked to stop, the signal, and adopted workers."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The launcher with a stand-in for the worker: the started processes, the refusals, and no process left running."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """The launcher's parts, each by itself: servers of every kind, files, tables, and children that do not outlive it."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

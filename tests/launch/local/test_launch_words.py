@@ -1,7 +1,5 @@
 """The words of the command line reach their place: the launcher's options, and the order of a start."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the launcher prints about a finished run."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan.settings

@@ -1,7 +1,5 @@
 """The launcher's plan without a start: ports, command lines, folders, environments."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """What a launcher says at the start."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from msgspec.structs import replace

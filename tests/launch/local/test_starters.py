@@ -1,7 +1,5 @@
 """The ways to start a run's workers give the same run: forks of one process, its threads, and single processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

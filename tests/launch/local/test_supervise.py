@@ -1,7 +1,5 @@
 """The launcher's supervision of workers: the error that is the cause, the reports and their times, and exit codes."""
 
-from __future__ import annotations
-
 import signal
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a launcher and `degan status --watch` print into a pipe, by a clock that the test sets."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from launch.status import table

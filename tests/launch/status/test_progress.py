@@ -1,7 +1,5 @@
 """The launcher's table against figures by hand: the columns from the files, and the lines behind each rate."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

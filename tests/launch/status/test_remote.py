@@ -1,7 +1,5 @@
 """A run seen through its nodes: its state, the request to stop, and the page that follows it."""
 
-from __future__ import annotations
-
 import json
 import time
 

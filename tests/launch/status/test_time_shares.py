@@ -1,7 +1,5 @@
 """Status and report show where a worker's time goes, from `spent_s`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Sweeps: the runs of a grid, wrong grids in one line, and a sweep that is killed, resumed and made larger."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

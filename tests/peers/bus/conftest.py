@@ -1,7 +1,5 @@
 """The buses of the contract suites: memory, fakeredis over TCP, a real redis-server, also with MACs."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The contract of boards on every backend: the newest complete round in a range, and never a torn one."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

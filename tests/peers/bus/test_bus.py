@@ -1,7 +1,5 @@
 """The contract of the bus on every backend: memory, fakeredis over TCP, a real redis-server, also with MACs."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

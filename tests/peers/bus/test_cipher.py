@@ -1,7 +1,5 @@
 """What was encrypted opens whole, with the run's key and in its own place, and shows nothing to others."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

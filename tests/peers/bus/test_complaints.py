@@ -1,7 +1,5 @@
 """The words of a server: quoted with their code, known ones with cause and fix, as one short printable line."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

@@ -1,7 +1,5 @@
 """A server that refuses a worker in the middle of a run: a failover is waited out over new connections."""
 
-from __future__ import annotations
-
 import socket
 import time
 

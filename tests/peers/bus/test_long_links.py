@@ -1,7 +1,5 @@
 """On a long link the readers request enough to fill it, on a short or thin one little."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The run key on the wire: a receiver takes nothing but what was written with it, in exactly that place."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The lines about outages: one at the beginning, one at the end, and few where outages follow each other."""
 
-from __future__ import annotations
-
 import pytest
 
 from peers.bus.outage import LONG_OUTAGE_S, QUIET_PERIOD_S, Outage

@@ -1,7 +1,5 @@
 """The route to a relay: which proxy the environment names, and what its refusals mean."""
 
-from __future__ import annotations
-
 import datetime
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """The Redis bus alone: retries, lifetimes, connections that break, unix sockets, absent servers."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """The lean Redis connection: any split of the stream reads the same, and no later reply overwrites held parts."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

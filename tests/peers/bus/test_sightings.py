@@ -1,7 +1,5 @@
 """Hosts whose experiment files differ so that they miss each other: what a waiting worker finds of the other one."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 

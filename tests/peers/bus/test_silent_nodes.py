@@ -1,7 +1,5 @@
 """Nodes are asked at once, and a silent one costs a timeout once, not for each query."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

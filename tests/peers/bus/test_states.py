@@ -1,7 +1,5 @@
 """A whole state from one worker to another: read whole and as it was given, or refused."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The reader of a stream takes ascending numbers and real gaps, and of each answer everything or nothing."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """TLS without a server: how much is sent at once."""
 
-from __future__ import annotations
-
 import pytest
 
 from peers.bus.redis.tls import SMALL_BYTES, TlsLink

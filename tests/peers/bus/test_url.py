@@ -1,7 +1,5 @@
 """The URL of a node: its place, and the two ways to it."""
 
-from __future__ import annotations
-
 import pytest
 
 from peers.bus.redis.url import RedisUrl

@@ -1,7 +1,5 @@
 """The script of faults: its meaning, the items that are due at each step, and the faults of a worker on itself."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The codecs under property tests: sizes, closeness, non-finite values, error feedback, malformed payloads."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The codecs' bytes by hand: the bytes of a few values on the wire, the decoded values, and the kept error."""
 
-from __future__ import annotations
-
 import struct
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Gradients as products of thin matrices: sizes, precision, error feedback, and the same bits for every reader."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

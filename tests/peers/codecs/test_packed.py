@@ -1,7 +1,5 @@
 """int8 with entropy coding reads as int8 does, in fewer bytes, and refuses what no worker sends."""
 
-from __future__ import annotations
-
 import tracemalloc
 from compression import zstd
 

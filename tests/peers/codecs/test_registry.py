@@ -1,7 +1,5 @@
 """The register of codecs: the settings offer its names, every option arrives, and a mistake names its cause."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import msgspec

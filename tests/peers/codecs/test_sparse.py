@@ -1,7 +1,5 @@
 """The sparse codec: the values that travel, their bytes, and payloads that no encoder writes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

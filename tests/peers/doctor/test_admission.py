@@ -1,7 +1,5 @@
 """A node that cannot serve the run is refused when a worker starts, by its cause and fix, and by the doctor alike."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

@@ -1,7 +1,5 @@
 """The checks on answers that a test cannot bring about, and on unexpected ones."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from types import SimpleNamespace

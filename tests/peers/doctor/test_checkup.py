@@ -1,7 +1,5 @@
 """The checks of one node, on real servers in good and in bad states, and on servers that are no Redis."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The goodput of a wire, measured with few bytes: a wire whose speed is known, and the questions to the server."""
 
-from __future__ import annotations
-
 import pytest
 
 from peers.doctor import goodput

@@ -1,7 +1,5 @@
 """A path on which large messages are lost."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """One incarnation of a worker, as a user's loop drives it: through `Averaging`, `Exchange` or `ReducedExchange`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

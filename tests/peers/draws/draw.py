@@ -5,8 +5,6 @@ may change a result, describe its effect in `reference.py`. Each choice has its 
 leaves the other options of every seed as they are.
 """
 
-from __future__ import annotations
-
 import copy
 import random
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ it read `seen`, the workers' outputs, to choose among the results that are allow
 values, unless they are its helper's.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections import defaultdict

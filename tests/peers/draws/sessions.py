@@ -1,7 +1,5 @@
 """Runs the sessions of a draw, with one thread for each worker, and records the input and output of each round."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

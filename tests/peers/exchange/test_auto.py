@@ -1,7 +1,5 @@
 """The number of parts chosen by the workers: the effect of a wire and a machine, with no wire and no machine."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The roster and the staleness bound: whom a worker awaits, and a simulation of workers of unequal speed."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Byzantine workers: with a robust rule the honest workers learn as well, agree, and ban the right sender."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The exchange: conservation, the synchronous oracle, the bound; on memory, fakeredis and a real Redis."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

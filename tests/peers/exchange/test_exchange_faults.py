@@ -1,7 +1,5 @@
 """Faults in an exchange: contributions that are far too long, misplaced, late, malformed or absent."""
 
-from __future__ import annotations
-
 import copy
 
 import numpy as np
@@ -11,8 +9,8 @@ from peers.errors import MessageError, StalledError
 from peers.exchange.inbox import Inbox
 from peers.exchange.parameters import ParameterRule
 from peers.membership.join import JoinState
-from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
+from peers.membership.start import Start
 from peers.options import Options
 from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector

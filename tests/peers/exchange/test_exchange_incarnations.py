@@ -1,7 +1,5 @@
 """Incarnations of an exchange: peers that come back or are not awaited, entries that are gone before they are read."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The joints of an exchange: inbox and gate, rules and outbox, changing parts and flushed windows."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,14 +1,12 @@
 """The state that an exchange saves, shares with a joiner and publishes beside its rounds, with a slow sender."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 
 from peers.errors import StalledError
 from peers.exchange.exchange import make_rule
 from peers.exchange.rule import PublishedRounds
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.types import Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule

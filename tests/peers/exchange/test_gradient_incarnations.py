@@ -1,12 +1,10 @@
 """Exchange of gradients: workers that join, leave or resume, terms that are left out, and the end of a round."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 
 from peers.exchange.gradients import BLOCK_VALUES, GradientMessages, sum_in_order
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.rules.gradients import GradientRule
 from peers.types import Slice
 from peers.vectors.buffers import BufferPool

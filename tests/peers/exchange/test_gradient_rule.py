@@ -1,7 +1,5 @@
 """Exchange of gradients against the whole rule, written by hand in numpy: the gradient of each worker in each round."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

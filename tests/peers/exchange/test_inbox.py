@@ -1,7 +1,5 @@
 """The inbox of an exchange, and the window of our own gradients: each round enters once, each value leaves once."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

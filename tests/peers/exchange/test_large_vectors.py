@@ -1,7 +1,5 @@
 """What a large model needs of an exchange: checkpoints without a barrier, a short outbox, and work part by part."""
 
-from __future__ import annotations
-
 import copy
 import json
 from dataclasses import replace
@@ -10,7 +8,7 @@ import numpy as np
 import pytest
 
 from peers.codecs.registry import CODECS
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.wire.header import decode_header
 from tests.support.fleets import make_layout
 from tests.support.lockstep import Lockstep, rules

@@ -1,7 +1,5 @@
 """Exchange of parameters: non-finite and too large weights, references that differ, joiners, and dropped peers."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 
@@ -10,7 +8,7 @@ import pytest
 
 from peers.exchange.exchange import Exchange
 from peers.exchange.parameters import ParameterRule
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.types import Slice
 from tests.peers.exchange.test_parameter_rule import SIZE, ByHand
 from tests.support.fleets import contribution, in_threads, make_layout, memory_buses

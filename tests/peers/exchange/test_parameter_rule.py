@@ -1,7 +1,5 @@
 """Exchange of parameters against the whole rule, written by hand in numpy: the weights of each worker in each round."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import numpy as np

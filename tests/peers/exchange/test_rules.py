@@ -1,7 +1,5 @@
 """The size of an outbox, the lead that a peer may have, and the rule that the options ask for; every figure by hand."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -7,7 +7,7 @@ import pytest
 
 from peers.codecs.base import round_trip
 from peers.codecs.registry import CODECS
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.vectors.partition import Schedule
 from tests.support.blocks import tiny_blocks
 from tests.support.fleets import make_layout

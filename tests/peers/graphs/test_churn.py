@@ -1,7 +1,5 @@
 """Absences: the same for all workers, in the asked share of the steps, and as long as the correlation says."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

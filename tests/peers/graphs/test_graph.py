@@ -1,7 +1,5 @@
 """Graphs: the promise of each kind, weights that keep the sum, equal edges on every host, one line for bad input."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import math

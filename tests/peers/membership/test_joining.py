@@ -1,7 +1,5 @@
 """The transfer of a state to a joining worker, on a scripted clock: it lasts for as long as it makes progress."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A worker's lease at each turn of its incarnation, and the decisions of the others."""
 
-from __future__ import annotations
-
 import os
 import threading
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The ways in which workers find each other: together, by replay, by joining; and the workers that are refused."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The roster: who is here and how far, by the messages and the leases, and who must be told of a change."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -1,7 +1,5 @@
 """Fleets that average plain vectors on graphs: the mean, equal runs, deaths, returns, stops, bounds."""
 
-from __future__ import annotations
-
 import os
 import threading
 

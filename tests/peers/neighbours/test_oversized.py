@@ -1,7 +1,5 @@
 """A byzantine neighbour cannot fill the memory of its readers."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

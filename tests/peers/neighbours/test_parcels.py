@@ -1,7 +1,5 @@
 """Large vectors by reference: written once, read once by each, and refused where they do not fit."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

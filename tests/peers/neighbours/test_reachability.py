@@ -1,7 +1,5 @@
 """Which workers are silent, from the times that travel from lease to lease."""
 
-from __future__ import annotations
-
 from peers.membership.lease import EXIT_HEARTBEAT
 from peers.neighbours.reachability import Reachability
 

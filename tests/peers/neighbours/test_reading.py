@@ -1,7 +1,5 @@
 """What a reader makes of a damaged board, and of a server that is silent."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

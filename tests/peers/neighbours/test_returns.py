@@ -1,7 +1,5 @@
 """The norm gate on a graph: honest neighbours pass it, also after a long absence, and byzantine ones do not."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

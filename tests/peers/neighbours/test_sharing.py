@@ -1,7 +1,5 @@
 """What travels of the weights: oracles of each sharing, on fleets that average vectors."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

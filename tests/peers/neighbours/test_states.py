@@ -1,7 +1,5 @@
 """Which neighbours a worker awaits, and which of their states serve it."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

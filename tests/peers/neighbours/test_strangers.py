@@ -1,7 +1,5 @@
 """Workers that nobody expects: on boards, and in the leases of others."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 

@@ -1,7 +1,5 @@
 """The checks of a leader's announcements: a worker that cannot follow a round is left out of that round only."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

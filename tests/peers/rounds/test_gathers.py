@@ -1,7 +1,5 @@
 """Gathers of workers in one process: valid answers, awaited workers, the leader, and the reading of answers."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np
@@ -9,7 +7,7 @@ import pytest
 
 from peers.codecs.registry import CODECS
 from peers.errors import PeersError
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership

@@ -1,7 +1,5 @@
 """The message store with damaged entries, entries of another incarnation, late ones, and peers that are gone."""
 
-from __future__ import annotations
-
 import time
 
 import numpy as np

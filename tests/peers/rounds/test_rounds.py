@@ -1,7 +1,5 @@
 """Rounds over the bus: deadlines, the leader, the kept messages, and gathers that always end."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 
@@ -13,8 +11,8 @@ from hypothesis import strategies as st
 from peers.codecs.exact import RAW_CHUNK_BYTES
 from peers.codecs.registry import CODECS
 from peers.errors import BusError, MessageError, StalledError
-from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
+from peers.membership.start import Start
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership

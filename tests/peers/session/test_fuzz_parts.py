@@ -1,7 +1,5 @@
 """Data of peers outside of streams, under fuzz: maps, leases, hellos, whole states, and the answers of a Redis."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import tracemalloc

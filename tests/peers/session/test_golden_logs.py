@@ -1,7 +1,5 @@
 """The entries of a worker in the course of a run, one by one: kinds, rounds, slices, small numbers and maps."""
 
-from __future__ import annotations
-
 import msgpack
 import numpy as np
 import pytest
@@ -15,7 +13,8 @@ from peers.bus.redis.node_client import unlocated_client
 from peers.bus.states import post_state, state_layout
 from peers.exchange.exchange import Exchange
 from peers.exchange.options import Options
-from peers.membership.rendezvous import Policy, Rendezvous, Start
+from peers.membership.rendezvous import Policy, Rendezvous
+from peers.membership.start import Start
 from peers.types import Lease, Slice
 from peers.wire.encode import encode_fields, encode_vector
 from tests.degan.modes import test_federated as federated

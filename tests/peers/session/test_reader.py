@@ -1,7 +1,5 @@
 """The reader of a server passes over nothing, and drops no peer unread or twice."""
 
-from __future__ import annotations
-
 import pytest
 
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError

@@ -1,7 +1,5 @@
 """The reader threads: each server has its own, so one that hangs holds no other up."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

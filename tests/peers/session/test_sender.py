@@ -1,7 +1,5 @@
 """The sender thread: jobs in order, one at a time, until the first failure."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

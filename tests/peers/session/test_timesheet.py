@@ -1,7 +1,5 @@
 """A thread's wall time adds up, and a wait is charged to the peer that finished last, or to the link."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

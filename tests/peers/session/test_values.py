@@ -1,7 +1,5 @@
 """Small plain values of the session: cursors, waiting, refusals, queueing."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 

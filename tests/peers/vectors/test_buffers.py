@@ -1,7 +1,5 @@
 """The buffer pool gives an array again: never one that is still held, never too many, never of another size."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from peers.vectors.buffers import BufferPool

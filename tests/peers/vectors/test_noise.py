@@ -1,7 +1,5 @@
 """Noise that cancels, noise that repeats, and noise that does not."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

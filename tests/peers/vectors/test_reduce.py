@@ -1,7 +1,5 @@
 """Robust rules: the properties of every one of them, the limits of bad vectors, and the norm."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Robust rules and the screen against numbers worked out by hand; a rule that is nearly right gives other numbers."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The tensors of a network as one vector: each value once, in place, and a clear line for what has no average."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

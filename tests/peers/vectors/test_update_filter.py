@@ -1,7 +1,5 @@
 """The used contributions: the gate, the offences, and equal decisions of workers with the same state."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -3,8 +3,6 @@
 The quick tier has a sample; `make release` has 100,000 messages.
 """
 
-from __future__ import annotations
-
 import time
 import tracemalloc
 from collections import Counter

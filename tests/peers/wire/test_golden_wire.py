@@ -4,8 +4,6 @@ The tests make most bytes by hand, from the description of the wire alone; those
 `golden/wire.json`. A difference means that the protocol has changed, and then its VERSION changes as well.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

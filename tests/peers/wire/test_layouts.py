@@ -1,7 +1,5 @@
 """The agreement of all workers on the slices of each round, their codec, and the room that they take."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

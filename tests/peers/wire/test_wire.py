@@ -1,7 +1,5 @@
 """The wire under property tests: round trips, chunks, and arbitrary entries of a peer."""
 
-from __future__ import annotations
-
 import msgpack
 import numpy as np
 import pytest

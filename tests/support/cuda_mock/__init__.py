@@ -11,8 +11,6 @@ timing and races. It uses private interfaces of torch, and was tried with 2.14 a
 | `MOCK_CONTEXT_ERROR` | the error code of opening a context, such as 46 for a GPU that another process has taken |
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -7,8 +7,6 @@ A worker's thread count only ever decreases. A sum over a different number of th
 0 a run must be bitwise reproducible, even if a worker is killed and returns.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 

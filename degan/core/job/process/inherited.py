@@ -3,8 +3,6 @@
 Each continues in every fork from the same state, so each worker seeds its own.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 from typing import Any

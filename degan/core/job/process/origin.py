@@ -1,7 +1,5 @@
 """What a worker inherits from its process, which may be a fork and may host other workers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TextIO

@@ -1,7 +1,5 @@
 """The signals that a worker's process received, kept over all of its incarnations."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

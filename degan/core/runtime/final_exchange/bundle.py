@@ -4,8 +4,6 @@ Invariants: a bundle that was read has finite weights of the right sizes, and na
 knows.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

@@ -14,8 +14,6 @@ Invariants: a bundle is written once, and read once by each worker that gathers.
 its folder, and needs no peer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

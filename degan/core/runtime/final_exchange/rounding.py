@@ -4,8 +4,6 @@ A bundle is sent once, so no later message can carry what the codec drops. And a
 it cannot add a difference to them. A bundle whose training the rounding would erase is therefore sent raw.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from functools import cached_property

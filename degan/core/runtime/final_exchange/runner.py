@@ -8,8 +8,6 @@ Invariants: a worker that restarts resumes where it was: before the end from the
 the bundles in its folder. Then it needs no peer, and publishes its bundle again for the workers that still need it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

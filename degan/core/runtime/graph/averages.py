@@ -10,8 +10,6 @@ consensus error.
 Sources: Golub and Varga, Numerische Mathematik 3, 1961 (the semi-iteration); `peers.neighbours` for the averages.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Collection, Mapping
 from typing import Any

@@ -15,8 +15,6 @@ worker that hears of a repair too late schedules another. With settings that nev
 drops values), one repair follows the other, which bounds the error.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Collection, Mapping
 

@@ -4,8 +4,6 @@ A vector of the size of `model` has the running statistics (BatchNorm) at its en
 without noise, whatever the settings specify for the other values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple, Protocol
 

@@ -3,8 +3,6 @@
 The owner of a vector keeps it exact, so what one version loses is part of the next one's difference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -9,8 +9,6 @@ Invariants: all of a neighbour's vectors come from the same exchange. With a `sl
 one, a slow link blocks nobody, and late vectors are used in a later exchange.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping

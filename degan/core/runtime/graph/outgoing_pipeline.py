@@ -5,8 +5,6 @@ other vector is clipped as a whole. So whatever an algorithm computes from its d
 the clipping bound allows. A release is one such processed vector.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 

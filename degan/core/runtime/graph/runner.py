@@ -9,8 +9,6 @@ round (`peers.graphs.graph`). Each kind of exchange has a file: `degan.core.runt
 Invariants: with slack 0, and a seed for the noise, a run is bitwise reproducible.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib.util

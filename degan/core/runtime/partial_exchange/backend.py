@@ -1,7 +1,5 @@
 """What `OnAll.combine` and `OnAll.agree` do in a worker: one round of the exchange, or its flush at the end."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The options of a partial exchange, from the settings: its layout, its outbox, and a worker's requirements."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from degan.core.runtime.carry import Carry

@@ -1,7 +1,5 @@
 """The runner of `OnAll` with `mode.route: all_reduce`; see `peers.all_reduce.exchange`."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import numpy as np

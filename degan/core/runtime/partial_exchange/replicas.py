@@ -9,8 +9,6 @@
 That worker is the most central one, so it is no outlier. Invariant: replicas that agree are not changed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator, Mapping

@@ -9,8 +9,6 @@ and has the worker's own statistics. In a stream with a slack, neither is an eva
 `replicas` has the buffers that must not be averaged, and compares the weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

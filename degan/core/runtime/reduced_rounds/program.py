@@ -1,7 +1,5 @@
 """An `OnRounds` algorithm without a leader: what `merge` gets, how answers are sent, and what is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NoReturn
 

@@ -11,8 +11,6 @@ or counts in it, at all survivors alike. With an exact codec and the mean, a run
 who asks everybody.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

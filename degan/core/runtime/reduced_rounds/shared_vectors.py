@@ -4,8 +4,6 @@ Invariant: they are bitwise equal at all workers. Each contribution carries thei
 after initial weights that were drawn on different processors, the workers average the shared vectors first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -11,8 +11,6 @@
 A `RoundProtocol` whose answers are masked has its own aggregator, which yields their weighted mean and nothing else.
 """
 
-from __future__ import annotations
-
 import abc
 import dataclasses
 import itertools

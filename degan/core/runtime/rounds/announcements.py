@@ -1,7 +1,5 @@
 """The announcements of rounds: a follower waits for them, and a leader makes them from its `LeaderState`."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection

@@ -13,8 +13,6 @@ With `raw`, a 16-bit model's answers take 16 bits as they are. If all answers of
 question as the members' tensors would.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import numpy as np

@@ -4,8 +4,6 @@ When a leader first asks an incarnation that it has not begun with, it posts its
 joiner reads it before its first answer. There is no request, so nobody waits for a leader that waits for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from functools import partial
 

@@ -10,8 +10,6 @@
 If `merge` uses an optimiser, its state is on separate boards, which only the next leader reads.
 """
 
-from __future__ import annotations
-
 from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import entry_bytes
 from degan.settings.schema.experiment import Experiment

@@ -1,7 +1,5 @@
 """A round as its leader: choose a cohort, announce, `ask`, gather the answers, `merge`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple

@@ -10,8 +10,6 @@ Other objects read the attributes, and change them only through these methods. T
 belong to `degan.core.runtime.rounds.shared_vectors`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """What the components of the rounds runner share: the settings, and the connection to the peers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

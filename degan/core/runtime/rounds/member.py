@@ -1,7 +1,5 @@
 """A round as a cohort member: read the leader's vectors, call `answer`, send the result to the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 

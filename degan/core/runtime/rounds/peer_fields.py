@@ -1,7 +1,5 @@
 """Validates the fields that peers send in small control messages."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeGuard

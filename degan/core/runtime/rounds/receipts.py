@@ -5,8 +5,6 @@ are sent in the leader's announcements and are checkpointed with the vectors, so
 with the vectors when rounds are lost. An algorithm without `on_unmerged` has no receipts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

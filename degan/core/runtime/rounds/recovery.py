@@ -7,8 +7,6 @@ Invariants: a recalled model is used only if it has the digest that its leader a
 answers with anything else only costs time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import time
@@ -20,7 +18,7 @@ from degan.core.runtime.rounds.link import Link
 from degan.core.runtime.rounds.peer_fields import is_count
 from peers.codecs.base import as_bytes
 from peers.errors import BusError, LeaseExpiredError, MessageError, StalledError
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.rounds.rounds import LeaderRounds
 from peers.types import PeerMessage
 

@@ -7,8 +7,6 @@ never overtakes an answer that is still in transit. It is repeated, since it may
 declines it at once.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

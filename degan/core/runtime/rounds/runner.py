@@ -31,8 +31,6 @@ leader dies, at most its round is lost, as long as its node or one member of tha
 something other than the shared vectors, the rounds since their newest state are lost (see `shared_vectors`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator
@@ -74,7 +72,7 @@ from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
 from peers.bus.interface import Bus
 from peers.codecs.base import AGREED
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership

@@ -15,8 +15,6 @@ Decentralized Data", 2017, algorithm 1. `balanced` and KL weights, Guerraoui, Gu
 code (github.com/LPD-EPFL/FeGAN, dist-lsgan.py: init_groups, run, average_models); departures are named below.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -31,7 +29,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.optional import optional_settings
 from degan.utils.seeds import spawn_seed
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 
 Weighting = Literal["uniform", "size", "kl"]
 Scheme = Literal["exp", "linear", "dirac"]

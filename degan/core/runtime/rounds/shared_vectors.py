@@ -11,8 +11,6 @@ Invariants: a version has the same value on all workers, because the leader roun
 (`degan.core.runtime.rounds.encoding`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

@@ -12,8 +12,6 @@ Source: the swap of Hardy, Le Merrer, Sericola, "MD-GAN", IPDPS 2019, algorithm 
 worker at random. Two may draw the same one, a case that the paper leaves open. A derangement loses no discriminator.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import Counter

@@ -7,8 +7,6 @@ Invariants: a simulation is bitwise reproducible. Without worker failures its we
 thread, wherever a real run is reproducible.
 """
 
-from __future__ import annotations
-
 from degan.algorithms import OnAll, OnEnd, OnGraph, OnRounds
 from degan.features.arena.world import all, alone, graph, rounds
 from degan.features.arena.world.workers import World

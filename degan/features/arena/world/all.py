@@ -1,7 +1,5 @@
 """Simulated `OnAll`: the exchange rules of a real run (`peers.exchange`), with a simulated staleness bound."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import defaultdict
 from collections.abc import Sequence

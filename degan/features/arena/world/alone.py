@@ -1,7 +1,5 @@
 """Simulated `Algorithm` and `OnEnd`: the workers train alone, and may broadcast their vectors after the last step."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections import Counter

@@ -4,8 +4,6 @@ With slack 0, only the state of the same round is used. Otherwise the newest sta
 most `slack` rounds old. Each state is stored once, for all its readers.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from typing import NamedTuple

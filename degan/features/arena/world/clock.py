@@ -3,8 +3,6 @@
 Invariants: one task runs at a time, and events of the same time happen in the order in which they were scheduled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

@@ -6,8 +6,6 @@ while the worker has its turn, and its own `functools.cache`. A large value, suc
 copied, and a cache that was filled before the run are shared; `changed` reports whether they were written to.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -1,7 +1,5 @@
 """Workers without a leader: each takes its steps at its own pace, may die between two steps, and may return."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulated `OnGraph`: the averages of a real run (`degan.core.runtime.graph.averages`), over simulated boards."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Collection, Mapping
 

@@ -4,8 +4,6 @@ A member that has died blocks its round until its lease expires. A leader's deat
 because its successor has its vectors. If all workers that may lead are dead, the run ends.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

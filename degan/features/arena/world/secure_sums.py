@@ -3,8 +3,6 @@
 With too few answers a round is void. A real run would wait for the missing sites instead of beginning the next one.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 

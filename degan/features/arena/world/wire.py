@@ -1,7 +1,5 @@
 """Passes simulated messages through the real encoder and decoder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from peers.types import Buffer, PeerMessage, StreamEntry

@@ -1,7 +1,5 @@
 """The simulated workers: their data, their turn at the shared learner, their links, and their measurements."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter, defaultdict

@@ -7,8 +7,6 @@ Sources: Schmiedlechner et al., "Lipizzaner" (arXiv:1811.12843), section 3; Tout
 heterogeneous generative ensembles with evolutionary computation", GECCO 2020 (arXiv:2003.13532), for `greedy`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

@@ -5,8 +5,6 @@ A fitness is a loss: lower is better, for both roles. A NaN loss counts as the w
 Sources: Schmiedlechner et al., "Lipizzaner", NeurIPS workshop 2018 (arXiv:1811.12843), and its released code.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

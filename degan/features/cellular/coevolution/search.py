@@ -4,8 +4,6 @@ Source: Salimans et al., "Evolution Strategies as a Scalable Alternative to Rein
 (arXiv:1703.03864), with antithetic pairs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

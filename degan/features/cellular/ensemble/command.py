@@ -4,8 +4,6 @@ The result is a folder from which `degan generate DIR --mixture` draws. With `--
 imports the mixture of a Lipizzaner client unchanged.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -14,8 +14,6 @@ slopes, latents and pixels.
 Source: Schmiedlechner et al., "Lipizzaner" (arXiv:1811.12843), and its released code.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -6,8 +6,6 @@ forward pass.
 Source: Toutouh, Hemberg and O'Reilly, GECCO 2020 (arXiv:2003.13532); see `degan.features.cellular.coevolution.mixture`.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The results of the gossip accountant: epsilon for each pair of workers, by distance, and for the worst pair."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import cached_property

@@ -8,8 +8,6 @@ depends on the algorithm, and is unknown.
 A step that is sent again has new noise, so it counts as a further step that uses the protected data.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import replace

@@ -12,8 +12,6 @@ and the alternating one to neighbours. Other changes of the same norm give at mo
 (`tests/degan/features/privacy` compares).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

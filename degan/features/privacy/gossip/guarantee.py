@@ -1,7 +1,5 @@
 """Counts a step's noisy releases for the privacy accountant; algorithms other than gossip need a rehearsal."""
 
-from __future__ import annotations
-
 from degan.core.runtime.program import Program
 from degan.datasets import load
 from degan.features.privacy.gossip.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of

@@ -1,7 +1,5 @@
 """Logs and records what the noise of a run on a graph guarantees."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable

@@ -10,8 +10,6 @@ Biometrika 26, 1934 (the limits); Jagielski, Ullman and Oprea, "Auditing Differe
 NeurIPS 2020 (the use of both).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """What a worker releases with noise, according to the settings. It loads no scipy."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from degan.features.privacy.outgoing import describe_unnoised

@@ -1,7 +1,5 @@
 """The record of a run with gossip noise after its resumes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Computes the privacy guarantee at the start of a run, within about a second."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

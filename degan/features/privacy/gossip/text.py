@@ -1,7 +1,5 @@
 """An account as text: the line of a run's log, and the tables of the command."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -12,8 +12,6 @@ noise of its own. So attackers can solve the equations: they learn as many value
 rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

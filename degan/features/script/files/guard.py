@@ -4,8 +4,6 @@ A folder is removed or renamed file by file, unless all of it is this worker's t
 libraries do stays unseen.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -7,8 +7,6 @@ An EMA that is a list of tensors cannot be saved as a model, so scripts copy it 
 EMA is then copied there for the deferred call too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

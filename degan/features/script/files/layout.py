@@ -8,8 +8,6 @@ HOME is RUN/wN, or a folder in it for a run without peers. A file's *place* is t
 would have it. Places are strings, because a data loader looks one up for each sample.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

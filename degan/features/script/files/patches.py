@@ -1,7 +1,5 @@
 """Wraps the functions by which a script reads and writes files, so that a guard can give it another path."""
 
-from __future__ import annotations
-
 import builtins
 import bz2
 import contextlib

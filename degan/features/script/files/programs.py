@@ -3,8 +3,6 @@
 Such a program is not redirected, so it would use another worker's file. Python's audit events show its arguments.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

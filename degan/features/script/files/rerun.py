@@ -7,8 +7,6 @@ run's loop began: inputs, downloads and caches. Its new folders are real, becaus
 worker to end removes them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

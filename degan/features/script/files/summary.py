@@ -1,7 +1,5 @@
 """The last lines of a script's run: which file holds the joint model, and the warnings on shared files. No torch."""
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import functools

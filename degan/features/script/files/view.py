@@ -12,8 +12,6 @@ worker then gets its own version, and uses that from then on. Appending to a fil
 It also finds any folder that it has made or written in.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import errno

@@ -9,8 +9,6 @@
 For a later run, a file that has changed after its writer ended has none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import functools

@@ -5,8 +5,6 @@ request is lost. If the organiser has used one again while nobody could tell, th
 number if a site has begun it, and otherwise moves to the end of the queue. The index lists the loser as `replaced`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The organiser's side of a study's queue: `degan submit`, `degan stop`, and the state of each experiment."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Builds submitted experiments from a study's file, overrides and a grid, and loads their settings again."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Nothing is deleted, because the relay may no longer have these results.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from pathlib import Path

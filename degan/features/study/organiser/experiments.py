@@ -1,7 +1,5 @@
 """Snapshots of a study's submitted experiments, for `status`, `report`, `compare` and the dashboard."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 `degan.features.study.organiser.report` starts it, because the networks need torch. It only reads from the relay.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """`degan invite`: the organiser of a study writes a site's invitation, or withdraws it."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ It reads their bundles, or in cellular mode their final networks. The mixture in
 now, even a site that came too late for the other sites' mixtures.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable
 

@@ -11,8 +11,6 @@
 | queue/states.json | the sites' last known states |
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`degan status` for a study with submitted experiments: the queue, each site's answer, and the running experiments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

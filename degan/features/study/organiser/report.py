@@ -1,7 +1,5 @@
 """`degan report study.yaml`: writes the organiser's folder of a study, with its page, tables and final model."""
 
-from __future__ import annotations
-
 import functools
 import sys
 import tempfile

@@ -15,8 +15,6 @@
 The relay has no run key, so the owner of its machine sees only key names, sizes and times.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import errno

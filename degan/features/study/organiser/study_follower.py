@@ -1,7 +1,5 @@
 """A study on the dashboard: its queue, and a mirrored run for each submitted experiment."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The organiser's folder that mirrors the snapshots of `degan.features.study.status.snapshots`."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from pathlib import Path

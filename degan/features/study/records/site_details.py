@@ -4,8 +4,6 @@ Each has its own consent (`run.share_curves`, `run.share_classes`) and its own k
 A site sends them with its newest metrics while it trains, and with its report at the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The report that each site sends to a study's organiser, and `sites.json`, which collects them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ Nothing else is written to the relay's disk. Without the marks, late sites at a 
 experiment is over, and would train a second model.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -15,8 +15,6 @@ Each withdrawal adds a rule too, for a key that never exists. By reading that ke
 older than the withdrawal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import zlib

@@ -4,8 +4,6 @@ Until Redis accepts connections, the command holds a shared lock on the study's 
 lock, so the two commands may be started together.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import datetime

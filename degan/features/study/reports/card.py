@@ -1,7 +1,5 @@
 """What a model card says about the sites. The card is shared, so it has their numbers and not their names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from degan.features.study.records.sites import SiteReport, Study, attended, is_mixed_by_organiser

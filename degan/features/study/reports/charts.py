@@ -3,8 +3,6 @@
 Each row has its label above its bar, so that long names stay readable at a width of 400 pixels.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Callable, Sequence

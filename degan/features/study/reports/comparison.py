@@ -1,7 +1,5 @@
 """The experiments of a study side by side. The experiments of a grid over `data.fold` are one result."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Iterator, Sequence

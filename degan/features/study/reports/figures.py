@@ -1,7 +1,5 @@
 """The figures of one experiment. If the sites have not shared the data of a figure, a note says why."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator, Sequence
 

@@ -4,8 +4,6 @@ Every statement comes from the settings on which all sites must agree, or from w
 settings are marked as such. Outgoing data is described by what the settings allowed, not by what was sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The sections of one experiment's page, and the files beside it for a paper."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 

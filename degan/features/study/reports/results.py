@@ -1,7 +1,5 @@
 """One experiment of a study as the organiser knows it, and why a result is missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

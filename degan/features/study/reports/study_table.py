@@ -1,7 +1,5 @@
 """The table of a study, one row for each site: for its page, and as Markdown, LaTeX and CSV for a paper."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

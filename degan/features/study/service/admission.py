@@ -5,8 +5,6 @@ settings merged with the site's overrides, the code's packages, and last the ope
 never asked about an experiment that could not run.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import importlib.util

@@ -1,7 +1,5 @@
 """`degan approve`: a site's operator reads, approves or declines what the policy does not allow yet."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from pathlib import Path

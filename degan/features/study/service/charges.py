@@ -9,8 +9,6 @@ has finished it, or else all that may be in its sums. Until then no private expe
 approves.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """What an experiment needs the operator's consent for, besides its code: classes, partners and their sums."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

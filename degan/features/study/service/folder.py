@@ -16,8 +16,6 @@
 | files/ | attached code and weights |
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Rebuilds a site's record of exact sums from the run folders of its service."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path

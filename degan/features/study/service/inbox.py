@@ -1,7 +1,5 @@
 """A site's view of the queue: it verifies the organiser's experiments, and keeps the site's decision on each."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import shlex

@@ -10,8 +10,6 @@ Invariants:
 * A worker whose experiment has lost the sites that it needs is stopped; no guarantee is lowered to keep it running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

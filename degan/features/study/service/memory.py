@@ -12,8 +12,6 @@ The service takes over what the witness knows, and sets `lost`. Until its operat
 raises no serial, so a start in a wrong folder does not make the right one look old.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 

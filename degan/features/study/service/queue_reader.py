@@ -6,8 +6,6 @@ part of it. From such copies the other sites continue, and an organiser restored
 until the index lists it as `replaced`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -1,7 +1,5 @@
 """Reads, restores and deletes the keys of a service's workers at the relay. Functions raise redis.RedisError."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ plan once they have read the same states. A site that is busy keeps its experime
 experiment for which enough sites are free, so an experiment that lacks sites holds up no later one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from degan.features.study.kinds import TRAIN

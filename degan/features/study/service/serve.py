@@ -1,7 +1,5 @@
 """`degan serve`: a site stays online, and runs the study's experiments in turn. It opens no port and loads no torch."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import sys

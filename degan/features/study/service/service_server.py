@@ -5,8 +5,6 @@ that of `degan.worker.fork_server`. A request's `words` are its environment as J
 arguments.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

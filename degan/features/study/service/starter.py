@@ -1,7 +1,5 @@
 """Starts a service's workers as forks of a server that keeps torch loaded between consecutive experiments."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -4,8 +4,6 @@ systemd starts a service with an almost empty environment, so the unit repeats t
 tried. Every user of the machine can read a unit: a variable with a credential is left to a private file instead.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import getpass
 import os

@@ -6,8 +6,6 @@ and files. Both must stay at their defaults unless they are listed here, so a ne
 refused.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from typing import Any, NamedTuple

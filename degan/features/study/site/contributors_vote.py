@@ -9,8 +9,6 @@ Invariant: two workers that are in each other's sets never settle on different o
 the sites share one relay, so at least one of them sees the other's last vote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

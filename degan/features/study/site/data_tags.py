@@ -5,8 +5,6 @@ digest, the study and the seat, under a random key that stays in the site's cach
 seat's tags in the same study. After the loss of the key, comparisons say that they do not know.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import secrets

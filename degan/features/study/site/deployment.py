@@ -5,8 +5,6 @@ and do not train a second one. A bundle has a mark too, so a site that comes aft
 bundles, and so does the organiser.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Collection

@@ -5,8 +5,6 @@ round. It holds a lease only to be visible to the organiser. It waits for the fi
 tests it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

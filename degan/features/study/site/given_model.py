@@ -3,8 +3,6 @@
 Unlike a warm start, it must match exactly: nothing is reinitialised or reordered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

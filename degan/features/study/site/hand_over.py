@@ -1,7 +1,5 @@
 """The hand-over of a study, whose sites may return in another folder."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from degan.core.job.hand_over import HandOver

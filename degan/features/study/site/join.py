@@ -1,7 +1,5 @@
 """`degan join`: a site lists what it will send, and trains the experiment of its invitation with the other sites."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """`join --check`: whether a site could take part. Nothing is written to the relay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from degan.errors import UsageError

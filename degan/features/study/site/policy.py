@@ -1,7 +1,5 @@
 """A site's policy: what its service may run without asking, and the protection that no experiment may weaken."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds a worker's command line from an invitation, for `degan join` and for each experiment of a service."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The extra checks of `degan join --check`: flags that replace guessed settings, and whether enough data is left."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Callable

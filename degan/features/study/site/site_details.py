@@ -1,7 +1,5 @@
 """Builds the records of `degan.features.study.records.site_details` from a site's run folder."""
 
-from __future__ import annotations
-
 import json
 import math
 import platform

@@ -1,7 +1,5 @@
 """The report that a site stores at the relay for the organiser, after it has disconnected from its peers."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping
 from pathlib import Path

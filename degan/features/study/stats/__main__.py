@@ -1,7 +1,5 @@
 """`python -m degan.features.study.stats N`: a site's answer to `degan stats`. The site's service starts it."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import time

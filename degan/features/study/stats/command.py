@@ -1,7 +1,5 @@
 """`degan stats`: the organiser asks the sites' services for statistics of their data, and gets a table and a page."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Sequence

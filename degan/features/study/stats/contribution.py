@@ -1,7 +1,5 @@
 """A site's answer to `degan stats` as an entry of its record of exact sums."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

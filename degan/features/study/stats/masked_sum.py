@@ -13,8 +13,6 @@ others.
    of two sums would reveal the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Collection, Mapping

@@ -11,8 +11,6 @@ Invariants of a site's `Summary`, with k its `min_count`:
 A sum adds such summaries (its contributions), so it reveals no count that they hide.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import Annotated, Literal

@@ -6,8 +6,6 @@ because different class proportions alone change a site's overall intensity. Sig
 not images.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple

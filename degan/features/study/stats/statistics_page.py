@@ -1,7 +1,5 @@
 """The statistics of a study's sites, as tables for the terminal and as a page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from degan.features.study.stats import site_differences

@@ -4,8 +4,6 @@ The train, test and validation sets count together. If `data.split` divides one 
 Intensities are measured on the model's input: after the window, the crop and the resize, on a scale of 0 to 255.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A slot is keyed by worker number. That number passes to another site when the se
 the settings change. So only a record's provenance says whose it is, and one without a provenance is ignored.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple

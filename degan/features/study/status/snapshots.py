@@ -8,8 +8,6 @@
 | provenance | the `degan.storage.runs.provenance.Provenance` of its records; null if they have none |
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType

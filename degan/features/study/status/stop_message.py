@@ -1,7 +1,5 @@
 """The confirmation of `degan stop`, which says whom the request reaches."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from degan.errors import UsageError

@@ -1,7 +1,5 @@
 """An experiment of a study, watched and stopped through the relay."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

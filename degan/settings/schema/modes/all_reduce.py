@@ -1,7 +1,5 @@
 """The checks of `mode.route: all_reduce`, which partial exchange and federated rounds share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """The settings that several modes share, and their checks against the rest of an experiment."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from degan.errors import SettingsError

@@ -1,7 +1,5 @@
 """Settings of the mode cellular."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Federated rounds: a cohort trains the leader's model, and the mean of the answers is the next model."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal
 
 from degan.errors import SettingsError

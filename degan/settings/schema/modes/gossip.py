@@ -1,7 +1,5 @@
 """Gossip: every worker averages its weights with its neighbours' on a graph, with or without noise for privacy."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal
 
 from degan.errors import SettingsError

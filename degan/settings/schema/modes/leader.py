@@ -1,7 +1,5 @@
 """The settings of all leader-based modes: which workers may lead, how many answers a round needs, and its deadline."""
 
-from __future__ import annotations
-
 import math
 
 from degan.errors import SettingsError

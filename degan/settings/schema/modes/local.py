@@ -1,7 +1,5 @@
 """The local mode: each worker trains alone."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from degan.settings.schema.modes.base import ModeSettings, Traits, Updates, check_updates

@@ -1,7 +1,5 @@
 """MD-GAN: one generator at the leader, a discriminator at each worker."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal
 
 from degan.errors import SettingsError

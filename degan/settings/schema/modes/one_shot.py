@@ -1,7 +1,5 @@
 """Settings of the mode one_shot, and of every algorithm whose workers communicate once, after the last step."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """The settings that only some modes have. The runtime honours them in any algorithm that declares them as fields."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

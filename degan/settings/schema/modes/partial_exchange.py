@@ -1,7 +1,5 @@
 """Partial exchange: parts of gradients or of weights under a staleness bound."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec

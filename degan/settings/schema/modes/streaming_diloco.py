@@ -1,7 +1,5 @@
 """Streaming DiLoCo: a partial exchange of weights with many local steps in a pass, and an outer step on each part."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """`run.minutes` and `run.epochs` in whole workers: one last step, one schedule, and a budget that a resume keeps."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 

@@ -1,7 +1,5 @@
 """`Budget` with stand-ins for the workers: an estimate that is open while they train, and what a joiner is told."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The memory of a host against its workers: the doctor's finding, and the line at the start of a run."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """The lines of a worker: kinds, quiet, JSON, log.txt, and streams that are closed or lose their reader."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

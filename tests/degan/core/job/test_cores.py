@@ -1,7 +1,5 @@
 """Workers that are started by hand on one host share its cores."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The record of a worker's start by hand: its own Redis, asked without a right and without waiting."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Open files and other things of own code in forks."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

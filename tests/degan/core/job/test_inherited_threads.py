@@ -1,7 +1,5 @@
 """Workers that are threads look for random generators while the others already run."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

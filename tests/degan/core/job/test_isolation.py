@@ -1,7 +1,5 @@
 """A worker that loses its peers: its lines, its statistics, its checkpoints, and how it ends."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan.settings

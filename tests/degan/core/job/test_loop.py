@@ -1,7 +1,5 @@
 """The loop of one worker, with every line and file of a run written down by hand: due tasks, and their writers."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """The loop over several incarnations: runs that are resumed, stopped together, left, or joined."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

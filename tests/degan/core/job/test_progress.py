@@ -1,7 +1,5 @@
 """Progress lines against figures by hand, and the thread that makes them."""
 
-from __future__ import annotations
-
 import math
 import threading
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A Redis that loses everything while workers train: its worker begins a new incarnation, and the run ends well."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

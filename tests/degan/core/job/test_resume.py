@@ -1,7 +1,5 @@
 """Disturbed runs: killed, stopped, cut off. With slack 0 the weights must be those of an undisturbed run."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import signal

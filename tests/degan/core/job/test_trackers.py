@@ -1,7 +1,5 @@
 """Trackers get the figures and pictures of a run; one that fails, or is missing, ends nothing."""
 
-from __future__ import annotations
-
 import json
 import os
 

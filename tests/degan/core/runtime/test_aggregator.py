@@ -1,7 +1,5 @@
 """The aggregators of a round: which answers count, and what `merge` gets."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

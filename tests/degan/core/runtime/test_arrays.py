@@ -1,7 +1,5 @@
 """The arrays of an algorithm: writes into the model, who owns a buffer, state after a resume, negative variances."""
 
-from __future__ import annotations
-
 import enum
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Derangements and the scaling of feedbacks: invariants of pure functions."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

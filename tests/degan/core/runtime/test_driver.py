@@ -1,7 +1,5 @@
 """The end of a lease passes through an author's code, whatever the code catches."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

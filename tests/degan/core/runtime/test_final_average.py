@@ -1,7 +1,5 @@
 """All workers of a finished run have the same generator, in each mode that shares one."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

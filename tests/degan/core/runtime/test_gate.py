@@ -1,7 +1,5 @@
 """The gate: only listed kinds leave, each after its record, and the list of a site names all of them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import platform

@@ -1,7 +1,5 @@
 """The state of a leader: what a follower takes over, what a successor announces, and who may change it."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

@@ -1,7 +1,5 @@
 """Rounds by the clock: each worker trains for a time, and its answer counts by the steps that it could take."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Mistakes in a person's own algorithm: one line with the cause before the workers meet."""
 
-from __future__ import annotations
-
 import re
 import threading
 

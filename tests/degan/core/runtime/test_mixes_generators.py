@@ -1,7 +1,5 @@
 """Any algorithm can declare that it mixes generators; no name decides it."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan.settings

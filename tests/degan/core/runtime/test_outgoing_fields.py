@@ -1,7 +1,5 @@
 """The fields that leave a worker: what real workers write to their Redis, and what the gate does with all others."""
 
-from __future__ import annotations
-
 import io
 import json
 

@@ -1,7 +1,5 @@
 """Noise on what leaves a worker, for algorithms other than gossip: the account, and the ways around it."""
 
-from __future__ import annotations
-
 import threading
 from itertools import count
 

@@ -1,7 +1,5 @@
 """The protocol that `assemble` selects for rounds, and that a run never starts without its protection."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Cohorts and weights of federated rounds: worked out by hand, and their invariants."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

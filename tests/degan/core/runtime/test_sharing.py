@@ -1,7 +1,5 @@
 """Vectors of an own algorithm that are as long as the model, where the networks have running statistics."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -18,7 +18,7 @@ from degan.storage.runs import contributors
 from degan.training.total import Summed
 from degan.utils import service_terms
 from peers.errors import AbsentError
-from peers.membership.rendezvous import Start
+from peers.membership.start import Start
 from peers.types import Lease
 from tests.support.fleets import in_threads
 from tests.support.gates import open_gate

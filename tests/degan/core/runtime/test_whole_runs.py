@@ -1,7 +1,5 @@
 """Whole runs with a person's own algorithm of each kind: a resumed one ends as if it had not been disturbed."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Attacks on workers that have learnt their shards by heart succeed, and fail where the shards are others'."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

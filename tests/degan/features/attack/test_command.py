@@ -1,7 +1,5 @@
 """`degan attack`: its rows, the file of findings, and one line for what a person mistypes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

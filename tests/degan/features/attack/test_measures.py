@@ -1,7 +1,5 @@
 """The measures of attacks against values that are known, or counted pair by pair."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

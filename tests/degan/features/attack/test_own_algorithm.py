@@ -1,7 +1,5 @@
 """The attacks on a run of a person's own algorithm, which has several exchanges in a step."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan

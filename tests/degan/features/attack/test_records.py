@@ -1,7 +1,5 @@
 """The file of attacks' findings: written and read again, with damaged lines counted."""
 
-from __future__ import annotations
-
 import pytest
 
 from degan.storage.runs.findings import (

@@ -1,7 +1,5 @@
 """The attacks in a run's page and in the comparison: tables, the ROC with logarithmic axes, utility against attack."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

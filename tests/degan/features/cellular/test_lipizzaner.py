@@ -1,7 +1,5 @@
 """`degan ensemble FOLDER --lipizzaner`: what Lipizzaner's code has written, and a person's mistakes."""
 
-from __future__ import annotations
-
 import json
 import pickle
 

@@ -1,7 +1,5 @@
 """The weights of an imported mixture."""
 
-from __future__ import annotations
-
 import pytest
 
 from degan.errors import UsageError

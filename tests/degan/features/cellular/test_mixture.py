@@ -1,7 +1,5 @@
 """The weights of a mixture: their evolution, the greedy choice, and the counts of samples."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

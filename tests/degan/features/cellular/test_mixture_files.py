@@ -1,7 +1,5 @@
 """Mixtures on disk: each member keeps its own weights, and draws its share."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """`degan ensemble RUN`: the generators of a whole grid, from a kept run folder."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

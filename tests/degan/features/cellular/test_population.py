@@ -1,7 +1,5 @@
 """Fitness, selection, replacement and mutation, by hand."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The cells of a run in its page and in the launcher's table: whose child each generator is, and the mixtures."""
 
-from __future__ import annotations
-
 import pytest
 
 import degan.settings

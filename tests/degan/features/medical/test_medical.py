@@ -1,7 +1,5 @@
 """Orientation, spacing, the range of CT, and the types of images, in DICOM and NIfTI alike."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 

@@ -1,7 +1,5 @@
 """The changes of a student's pictures: each is a part of the picture with its black border, mirrored or not."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

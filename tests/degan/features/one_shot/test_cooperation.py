@@ -1,7 +1,5 @@
 """The maker of each batch, and pictures that are lost, late, damaged, or not kept any more."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """The loss of drawn pictures against the values of the released code, and the kept statistics by hand."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.nn.functional as F

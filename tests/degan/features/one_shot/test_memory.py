@@ -1,7 +1,5 @@
 """The memory of a student with a large pool of pictures."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A worker process of a one-shot run that is killed in any stage goes on to the end of an undisturbed run."""
 
-from __future__ import annotations
-
 import json
 import signal
 

@@ -1,7 +1,5 @@
 """Every setting of a one-shot run counts: a change of it changes the pictures, the student, or what is measured."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Makers, pool, student and stages over small teachers of the digits, without any run."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

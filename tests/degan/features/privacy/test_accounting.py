@@ -1,7 +1,5 @@
 """The account of an experiment: its figures, what it does not know, and the line of a start."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

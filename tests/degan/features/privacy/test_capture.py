@@ -4,8 +4,6 @@ The noise has a seed, so both runs add the same. Two vectors then differ by no m
 less than a step of the training.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """`degan privacy`: its figures as text and as JSON, the record in a run folder, and a person's mistakes."""
 
-from __future__ import annotations
-
 import json
 import re
 

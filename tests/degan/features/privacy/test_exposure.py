@@ -1,7 +1,5 @@
 """What attackers learn: the fast method against dense matrices, against real messages, and against the worst change."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Epsilon of a signal in normal noise, against the integral of its definition."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

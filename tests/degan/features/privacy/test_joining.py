@@ -1,7 +1,5 @@
 """A worker that joins takes a neighbour's state. With noise this state has nothing that the noise would have hidden."""
 
-from __future__ import annotations
-
 import threading
 from itertools import count
 

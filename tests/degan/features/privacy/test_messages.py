@@ -1,7 +1,5 @@
 """A likelihood-ratio attacker on the messages of the mode itself reaches the computed signal, and nothing above it."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

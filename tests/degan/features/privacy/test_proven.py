@@ -1,7 +1,5 @@
 """The epsilon that attacks prove: none without a leak, the true one with many samples, and the limits of the rates."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The section of the report: the account beside the attacks, what is missing, and damaged records."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -22,6 +22,7 @@ from degan.features.script.files import guard, patches
 from degan.features.script.files.patches import Access
 from degan.features.script.files.view import FileView
 from degan.features.script.files.writers import Writers
+from degan.utils.signatures import signature_of
 from tests.support.forks import Fork
 from tests.support.torchscript import HAS_TORCHSCRIPT
 
@@ -107,7 +108,7 @@ def test_files_are_redirected_with_a_pytorch_that_has_no_torchscript(tmp_path):
 
 def _description(function):
     try:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
     except ValueError:
         signature = None
     abilities = {name for name in dir(os) if name.startswith("supports_") and name != "supports_bytes_environ"}

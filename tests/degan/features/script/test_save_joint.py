@@ -1,7 +1,5 @@
 """`degan.save_joint`, and the files of a whole `degan local`."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import io

@@ -1,7 +1,5 @@
 """The rows of `degan.score` against scikit-learn, their way through a file, and its bad input."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """A script's run without peers, in this process: which weights count, and to which model a score belongs."""
 
-from __future__ import annotations
-
 import copy
 
 import msgspec

@@ -3,8 +3,6 @@
 Most workers run one after the other. No server is needed.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import fcntl

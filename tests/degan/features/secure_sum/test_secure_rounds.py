@@ -1,7 +1,5 @@
 """Secure rounds of workers in threads: the models of plain rounds, and nothing of one site on the wire."""
 
-from __future__ import annotations
-
 import threading
 
 import msgspec

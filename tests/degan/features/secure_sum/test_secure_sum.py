@@ -1,7 +1,5 @@
 """The secure sum without I/O: its arithmetic, what a site refuses, its identities, and the settings around it."""
 
-from __future__ import annotations
-
 import json
 import stat
 

@@ -1,7 +1,5 @@
 """An exact sum whose difference from an earlier one would expose a site leaves only with the operator's approval."""
 
-from __future__ import annotations
-
 import functools
 import random
 import shutil

@@ -1,7 +1,5 @@
 """What the user is told about the other sites when one drops out follows the rule by which a service runs them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

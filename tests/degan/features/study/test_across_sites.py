@@ -1,7 +1,5 @@
 """A study with a test site, an absent site, and a site that withholds its lone model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

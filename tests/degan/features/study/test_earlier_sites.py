@@ -3,8 +3,6 @@
 `oldest_settings.json` has the keys of each block in that release, 0.8.0.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

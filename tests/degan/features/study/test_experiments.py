@@ -1,7 +1,5 @@
 """The organiser's views of a study's queue: status, report, compare and the dashboard. The relay is in memory."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

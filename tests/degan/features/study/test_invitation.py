@@ -1,7 +1,5 @@
 """Invitations as they come out of an e-mail: whole ones are read in any form, and damaged ones are refused."""
 
-from __future__ import annotations
-
 import signal
 import time
 

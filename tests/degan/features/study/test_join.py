@@ -1,7 +1,5 @@
 """What a site checks before it takes part: the study's code, its initial weights, and the way to the relay."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The leader of a study, who has no seat: status, the live page, the table and the final model."""
 
-from __future__ import annotations
-
 import csv
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The life of a study as a state machine: in any order of events, no figure and no model passes for another's."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """A study with real processes: its sites only connect to the relay, and none of their processes listens on a port."""
 
-from __future__ import annotations
-
 import csv
 import os
 import socket

@@ -1,7 +1,5 @@
 """What a submitted experiment may set, and what a site's policy allows."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

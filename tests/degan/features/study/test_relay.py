@@ -1,7 +1,5 @@
 """The relay and its invitations, without training: who gets in, at which address, and what survives a restart."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import os

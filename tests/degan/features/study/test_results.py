@@ -1,7 +1,5 @@
 """Whose model and whose figures the organiser and late sites get, where sites disagree or the study has changed."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 

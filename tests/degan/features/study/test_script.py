@@ -1,7 +1,5 @@
 """A training script in a study: its review, its arguments, and the verdicts in the organiser's table."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -1,7 +1,5 @@
 """A site's curves, attendance and results by class: what leaves it, and with whose consent."""
 
-from __future__ import annotations
-
 import itertools
 import json
 

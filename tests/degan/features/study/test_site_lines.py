@@ -1,7 +1,5 @@
 """The lines about a site: its name on a shared terminal, and why statistics lack its answer."""
 
-from __future__ import annotations
-
 from degan.features.study.relay.relay_queue import SiteState
 from degan.features.study.stats.command import _describe_state
 from degan.utils.logs import Log, strip_timestamp

@@ -1,7 +1,5 @@
 """The sites of a study on one Redis: all end with one model, nobody trains alone, and no site stops another."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

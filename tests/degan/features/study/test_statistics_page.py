@@ -1,7 +1,5 @@
 """The page of `degan stats` names the site that differs, and no other."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pytest

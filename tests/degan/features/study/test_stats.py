@@ -1,7 +1,5 @@
 """`degan stats` with a real relay and services: one site answers, one has a privacy budget, and one is away."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

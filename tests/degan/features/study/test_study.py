@@ -1,7 +1,5 @@
 """A study over a relay: sites with an invitation and no open port, from `relay` to the report."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import os

@@ -1,7 +1,5 @@
 """Many experiments of a study: their comparison, folds as one result, and the tests across sites."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """The organiser's page of one experiment: its figures, its methods, and its notes on what was not shared."""
 
-from __future__ import annotations
-
 import csv
 import re
 from xml.etree import ElementTree

@@ -1,7 +1,5 @@
 """The study's table says which model a script's validation value is of."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

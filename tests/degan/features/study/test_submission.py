@@ -1,7 +1,5 @@
 """Signed experiments: only the organiser's own record passes, at its own number and in its own study."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

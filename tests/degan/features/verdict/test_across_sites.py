@@ -1,7 +1,5 @@
 """Test sites, the evaluation of a given model, and the matrix of lone models, with workers as threads."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

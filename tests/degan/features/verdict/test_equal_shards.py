@@ -1,7 +1,5 @@
 """The verdict on shards of one dataset: its false alarms over all workers, and its headline."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -4,8 +4,6 @@
 of 50, and the first site alone reaches 1 to 10.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 

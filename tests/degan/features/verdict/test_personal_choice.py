@@ -1,7 +1,5 @@
 """The rule of the personal model, its cross-validation, and what is said about an undecided choice."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

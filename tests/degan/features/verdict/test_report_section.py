@@ -1,7 +1,5 @@
 """The verdict in the report and on the terminal: what it calls a gain, and what it names."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Whole runs with the utility and the verdict, in one process; and `degan evaluate --baseline`."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

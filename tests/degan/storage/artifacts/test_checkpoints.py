@@ -1,7 +1,5 @@
 """Checkpoints are whole or not there, damaged ones are refused, and training goes on from them bit for bit."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import io

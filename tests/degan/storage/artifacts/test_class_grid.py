@@ -1,7 +1,5 @@
 """The grid with a named row for each class."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Class names as folders and CSV cells: usual ones stay, and no reader takes the others for something else."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

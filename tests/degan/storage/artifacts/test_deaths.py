@@ -1,7 +1,5 @@
 """A worker that is killed between two file operations leaves the old or the new, and never less than it had."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -1,7 +1,5 @@
 """Samples on disk: the latents of one draw in bounded memory, whole files or none, nothing of a person's own lost."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """The network of generate and evaluate: the moving average of the chosen checkpoint, against plain torch."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

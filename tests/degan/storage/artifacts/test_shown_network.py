@@ -1,7 +1,5 @@
 """The network that is shown, saved and measured; workers have the same initial weights and different noise."""
 
-from __future__ import annotations
-
 import copy
 
 import msgspec

@@ -1,7 +1,5 @@
 """The record of what leaves a worker: complete at every moment, and of bounded size."""
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import os

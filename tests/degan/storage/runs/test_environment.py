@@ -1,7 +1,5 @@
 """The record of a start: its host, its software, its Redis, and no password."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

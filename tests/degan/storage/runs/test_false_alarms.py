@@ -1,7 +1,5 @@
 """When flagged samples are a finding, against SciPy and against simulated checks."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from scipy.stats import betabinom, binom, fisher_exact

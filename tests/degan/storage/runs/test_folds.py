@@ -1,7 +1,5 @@
 """A grid over folds as one result, and the matrix of lone models."""
 
-from __future__ import annotations
-
 import statistics
 
 import pytest

@@ -1,7 +1,5 @@
 """JSON Lines files: whole, growing, cut off, and written in any pieces."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """One start of a run folder at a time: refused with the name of the other, free at once after its end or its death."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

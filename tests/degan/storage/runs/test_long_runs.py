@@ -1,7 +1,5 @@
 """Long runs: thinned records have the figures of whole ones, and a second look reads only what is new."""
 
-from __future__ import annotations
-
 import json
 import random
 

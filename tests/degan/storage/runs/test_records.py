@@ -1,7 +1,5 @@
 """Records: the words of older folders, lists as values, and equal records of a followed and a read run."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Snapshots keep the generator of each sample grid under a limit, and `--step` chooses among them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -1,7 +1,5 @@
 """The state of a run: running, finished, stopped, or failed and why."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

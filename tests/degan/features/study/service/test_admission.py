@@ -1,7 +1,5 @@
 """What a site's service checks in attached code before it runs any."""
 
-from __future__ import annotations
-
 import pytest
 
 from degan.features.study.service.admission import DeclinedError, missing_packages

@@ -1,7 +1,5 @@
 """What waits for a site's operator: partners, classes and differences of sums. The services run at a real relay."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A service that has lost its folder, its policy or its ledger, or finds an older one, stops and asks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

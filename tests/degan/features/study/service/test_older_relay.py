@@ -1,7 +1,5 @@
 """No restore of a relay, a site or the organiser undoes a decision without a word. The workers are stand-ins."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An organiser restored from a backup, and a relay that restarts empty. The workers are stand-ins."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -11,8 +11,6 @@ one server. A seed fixes the events, but not how far the workers have got, so th
 * No worker starts against an edit of its policy, a withdrawal or a stop; an operator who is told repeats the edit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

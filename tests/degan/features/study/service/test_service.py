@@ -1,7 +1,5 @@
 """Services and an organiser at a real relay. The workers are stand-ins, and each test turns the services by hand."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import datetime

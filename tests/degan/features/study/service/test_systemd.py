@@ -1,7 +1,5 @@
 """The unit of a service keeps the settings of proxies and libraries, and publishes no credential."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

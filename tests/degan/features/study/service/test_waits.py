@@ -1,7 +1,5 @@
 """Each wait has a cause in `degan status` and in the services' logs."""
 
-from __future__ import annotations
-
 import pytest
 
 from degan.features.study.organiser import commands as organiser

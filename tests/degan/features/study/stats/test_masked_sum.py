@@ -1,7 +1,5 @@
 """Sites that answer `degan stats` through their gates, with the relay's marks in a dict."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import tempfile

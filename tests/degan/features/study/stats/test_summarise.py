@@ -1,7 +1,5 @@
 """A site's summary equals NumPy's, and has neither a small count nor a name."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pytest
