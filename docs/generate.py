@@ -177,7 +177,7 @@ def explanation(struct: type, name: str) -> str:
     if text := docstrings(body).get(name):
         return text
     declared = {ast.unparse(node.target): node.annotation for node in body if isinstance(node, ast.AnnAssign)}
-    alias = re.sub(r"^(Private|Added)\[(.*)\]$", r"\2", ast.unparse(declared[name]))
+    alias = re.sub(r"^(Private|AgreedIfSet)\[(.*)\]$", r"\2", ast.unparse(declared[name]))
     for file in sorted(SCHEMA.rglob("*.py")):
         if text := docstrings(parsed(file)).get(alias):
             return text

@@ -61,7 +61,7 @@ def fields_of(one: ClassSource, parent: type[ModeSettings]) -> Iterator[tuple[st
 
 def added_settings(struct: type[ModeSettings]) -> set[str]:
     """Those of `ADDED_SETTINGS` that a class has from its mode, and has not declared as a setting of its own."""
-    return ADDED_SETTINGS & marked_settings(base.Added, struct).keys()
+    return ADDED_SETTINGS & marked_settings(base.AgreedIfSet, struct).keys()
 
 
 def _is_own_attribute(assignment: Assignment, parent: type[ModeSettings]) -> bool:

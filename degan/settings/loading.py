@@ -33,7 +33,7 @@ from degan.settings import (
 )
 from degan.settings.dotted import MISSING, value_of, with_values
 from degan.settings.forks import fork_name
-from degan.settings.schema.base import Added, Private
+from degan.settings.schema.base import AgreedIfSet, Private
 from degan.settings.schema.bus import STREAM_LEASE_S, Bus
 from degan.settings.schema.data import SITE_DATASETS, Data, Own
 from degan.settings.schema.experiment import Experiment
@@ -62,7 +62,7 @@ MAX_FILE_BYTES = 2 * yaml_text.MAX_BYTES
 _PRIVATE_DEFAULTS = marked_settings(Private)
 PRIVATE = tuple(_PRIVATE_DEFAULTS)
 # `agreed` omits these settings at these values.
-ONLY_WHEN_SET = marked_settings(Added)
+ONLY_WHEN_SET = marked_settings(AgreedIfSet)
 # The private settings whose defaults depend on other settings, so that omitting one could change it.
 ALWAYS_SENT = ("connect_timeout_s", "bus.on_isolation", "run.log_every", "run.baseline")
 PLAN_SETTINGS = ("recipe_exchange", "recipe_minutes", "recipe_steps")
@@ -371,7 +371,7 @@ def dump(experiment: Experiment) -> str:
 
 
 def dump_for_sites(experiment: Experiment) -> dict[str, Any]:
-    """The values of `dump`, without `Added` and `Private` settings at their defaults.
+    """The values of `dump`, without `AgreedIfSet` and `Private` settings at their defaults.
 
     Every new setting has one of these markers, so a site that does not know it meets it only if it has been set.
     """
@@ -388,7 +388,7 @@ def dump_for_sites(experiment: Experiment) -> dict[str, Any]:
 def _added_defaults(mode: type) -> dict[str, Any]:
     # Modes may have different defaults for one name.
     defaults = {key: default for key, default in ONLY_WHEN_SET.items() if not key.startswith("mode.")}
-    return defaults | marked_settings(Added, mode, "mode.")
+    return defaults | marked_settings(AgreedIfSet, mode, "mode.")
 
 
 def changed(experiment: Experiment, **values: Any) -> Experiment:
@@ -443,7 +443,7 @@ def agreed_to_show(experiment: Experiment) -> dict[str, Any]:
     if experiment.is_paired:
         unused = {"model", "optimiser.ema_decay"}
     elif isinstance(experiment.mode, AtTheEnd) and experiment.mode.has_generators:
-        # Each worker trains a GAN beside its classifier. Like `Added` settings, its rates count only when set.
+        # Each worker trains a GAN beside its classifier. Like `AgreedIfSet` settings, its rates count only when set.
         defaults = _flatten(msgspec.to_builtins(Optimiser()), "optimiser")
         unused -= {key for key in GAN_RATES if flat[key] != defaults[key]}
 

@@ -182,7 +182,7 @@ def field_types(kind: Any) -> dict[str, Any]:
 
 
 def marked_settings(marker: Any, kind: Any = Experiment, prefix: str = "") -> dict[str, Any]:
-    """The settings whose field has `marker` (`Private` or `Added`): dotted path -> default as a plain value."""
+    """The settings whose field has `marker` (`Private` or `AgreedIfSet`): dotted path -> default as a plain value."""
     defaults: dict[str, Any] = {}
     for struct in structs_of(kind):
         for name, field_type in _types_of(struct).items():

@@ -1,4 +1,4 @@
-"""The base struct of all blocks of settings, the ranges of their fields, and the markers `Private` and `Added`.
+"""The base struct of all blocks of settings, the ranges of their fields, and the markers `Private` and `AgreedIfSet`.
 
 A field carries all that degan knows of a setting: its type, range and default, its marker, and its documentation, which
 is the docstring below it or below its type alias. All workers must agree on a setting without a marker.
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 Private = Annotated[T, msgspec.Meta(title="private")]
 """A setting that may differ between workers. It is part of no digest."""
-Added = Annotated[T, msgspec.Meta(title="added")]
+AgreedIfSet = Annotated[T, msgspec.Meta(title="added")]
 """An agreed setting that enters digests only if it differs from its default, so that adding it changes none."""
 
 # The upper bounds exclude infinity, and values that MessagePack, Redis or an allocation cannot hold.

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Added, Name, Natural, Positive, Private, Seconds, Settings, Weight
+from degan.settings.schema.base import AgreedIfSet, Name, Natural, Positive, Private, Seconds, Settings, Weight
 
 # As `peers.types.MAX_SEATS`; importing that would load NumPy into every command.
 MAX_SEATS = 256
@@ -59,7 +59,7 @@ class Bus(Settings, frozen=True):
     share: Private[Weight | tuple[Weight, ...]] = 1.0
     """With `mode.route: all_reduce`: how many chunks this worker averages, relative to the others, or a list with a
     share for each worker. See [thin links and closed ports](all_reduce.md#thin-links-and-closed-ports)."""
-    max_workers: Added[Annotated[int, msgspec.Meta(ge=2, le=MAX_SEATS)] | None] = None
+    max_workers: AgreedIfSet[Annotated[int, msgspec.Meta(ge=2, le=MAX_SEATS)] | None] = None
     """How many worker numbers the run can give out, those of `peers` included. With it,
     [workers that were not planned](hosts.md#adding-a-machine) can join, and `begin_with` defaults to 2."""
     divergence_limit: Private[Weight] = 30.0

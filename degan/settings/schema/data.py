@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from degan.errors import DataError, SettingsError
-from degan.settings.schema.base import Added, Natural, Positive, Private, Rate, Settings
+from degan.settings.schema.base import AgreedIfSet, Natural, Positive, Private, Rate, Settings
 
 # The datasets of points in the plane.
 POINT_DATASETS = ("gaussian-ring", "gaussian-grid")
@@ -133,7 +133,7 @@ class Data(Settings, frozen=True):
     """How the data is divided between the workers."""
     batch_size: Positive = 32
     """Batch size per worker. A smaller shard repeats its samples to fill one."""
-    flip: Added[bool] = False
+    flip: AgreedIfSet[bool] = False
     """Mirror a random half of a GAN's training images from left to right. The generator learns the mirrored images too,
     which is wrong for text and for many scans."""
     num_workers: Private[Annotated[int, msgspec.Meta(ge=0, le=256)] | None] = None
@@ -142,17 +142,17 @@ class Data(Settings, frozen=True):
     and a dataset draws from the worker's own random generators."""
     prefetch_factor: Private[Annotated[int, msgspec.Meta(ge=1, le=256)] | None] = None
     """Batches that each of these processes reads ahead. Without a value: 2."""
-    classes: Added[tuple[Text | int, ...]] = ()
+    classes: AgreedIfSet[tuple[Text | int, ...]] = ()
     """The classes of all sites, in label order. A site holds any subset. Empty: inferred."""
-    channels: Added[Literal[1, 3] | None] = None
+    channels: AgreedIfSet[Literal[1, 3] | None] = None
     """`1` converts all images to grey, `3` to colour. Without a value: inferred."""
-    size: Added[Annotated[int, msgspec.Meta(ge=4, le=1024)] | None] = None
+    size: AgreedIfSet[Annotated[int, msgspec.Meta(ge=4, le=1024)] | None] = None
     """Side of the square images, also of a custom dataset. Without a value: the model's `image_size`."""
-    window: Added[tuple[Value, Value] | None] = None
+    window: AgreedIfSet[tuple[Value, Value] | None] = None
     """The values that become black and white in images of more than 8 bits, such as `[-1000, 400]`."""
-    plane: Added[Literal["axial", "coronal", "sagittal"] | None] = None
+    plane: AgreedIfSet[Literal["axial", "coronal", "sagittal"] | None] = None
     """NIfTI volumes are cut in this [plane](data.md#orientation); slices of others are left out."""
-    per_site: Added[tuple[Literal["window", "plane"], ...]] = ()
+    per_site: AgreedIfSet[tuple[Literal["window", "plane"], ...]] = ()
     """What the sites [may infer differently](data.md#declared-data), such as the range of 12-bit and 16-bit images."""
     extra_images: Private[
         tuple[Literal["localisers", "screens", "secondary_captures", "masks", "burned_in_text"], ...]
@@ -188,15 +188,15 @@ class Data(Settings, frozen=True):
     value: a column `patient_id`, or `PatientID`. For a custom dataset: an attribute, or a key of its items."""
     label_map: Private[dict[Text | int, Text | int | None]] = {}
     """This site's labels and their classes: `{Pneumonie: pneumonia}`. `null` leaves a label out."""
-    validation: Added[Annotated[float, msgspec.Meta(ge=0, le=0.5)]] = 0.0
+    validation: AgreedIfSet[Annotated[float, msgspec.Meta(ge=0, le=0.5)]] = 0.0
     """Share of the training data that is held out by patient for [choosing the best
     round](evaluation.md#the-best-round). Not used where the data has its own validation part."""
-    train_on_all: Added[bool] = False
+    train_on_all: AgreedIfSet[bool] = False
     """A GAN trains on [every image](data.md#training-on-every-image) of a folder: none is held out for testing or
     validation, whatever `validation` and the data's own parts say."""
-    folds: Added[Annotated[int, msgspec.Meta(ge=2, le=1000)] | None] = None
+    folds: AgreedIfSet[Annotated[int, msgspec.Meta(ge=2, le=1000)] | None] = None
     """The number of [folds by patient](evaluation.md#folds) for cross-validation."""
-    fold: Added[Natural | None] = None
+    fold: AgreedIfSet[Natural | None] = None
     """The fold that is the test part, from 0. Without a value: 0, if `folds` is set."""
     earlier_runs: Private[tuple[Text, ...]] = ()
     """This site's earlier run folders, in which it looks up the samples that [a given

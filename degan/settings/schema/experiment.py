@@ -12,7 +12,7 @@ import msgspec
 
 from degan.errors import SettingsError
 from degan.settings.redis_urls import parse
-from degan.settings.schema.base import Added, Name, Natural, Positive, Private, Rate, Seconds, Settings
+from degan.settings.schema.base import AgreedIfSet, Name, Natural, Positive, Private, Rate, Seconds, Settings
 from degan.settings.schema.bus import Bus, Security
 from degan.settings.schema.data import POINT_DATASETS, SITE_DATASETS, Data, RunData, Text
 from degan.settings.schema.models import (
@@ -96,7 +96,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     """The settings whose values came from `recipe`. degan writes this list into a run's settings."""
     settings_format: Private[Literal[2]] = 2
     """The format of a run's stored settings. degan writes it."""
-    retired_settings: Added[tuple[Literal["lean"], ...]] = ()
+    retired_settings: AgreedIfSet[tuple[Literal["lean"], ...]] = ()
     """Removed settings that a stored run's checkpoints and digests still name. degan writes this list."""
     data: Data
     model: AnyModel | None = None
@@ -105,10 +105,10 @@ class Experiment(Settings, frozen=True, kw_only=True):
     """The classifier, or a custom model."""
     conditional: bool = False
     """Condition the generator and the discriminator on the class label. See [GANs](gans.md)."""
-    class_statistics: Added[bool] = False
+    class_statistics: AgreedIfSet[bool] = False
     """A conditional generator draws each class with the BatchNorm statistics of the sites that hold it. See [the
     recipe](gans.md#the-projected-gan)."""
-    keep_local: Added[tuple[str, ...]] = ()
+    keep_local: AgreedIfSet[tuple[str, ...]] = ()
     """Networks, or patterns of tensor names, that stay at their worker: `discriminator`, `classifier.head`, `*.bn*`,
     `last_layer`. See [local parameters](modes/index.md#local-parameters)."""
     init_from: Private[Text | None] = None
@@ -116,7 +116,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     starts](data.md#warm-starts)."""
     loss: Literal["non_saturating", "least_squares", "hinge", "wasserstein_gp", "own"] = "non_saturating"
     """The adversarial loss. `own` stands for [your two losses](own-code.md#losses); `--code` sets it."""
-    discriminator_steps: Added[Annotated[int, msgspec.Meta(ge=1, le=1000)]] = 1
+    discriminator_steps: AgreedIfSet[Annotated[int, msgspec.Meta(ge=1, le=1000)]] = 1
     """Steps of the discriminator for each step of the generator, each on a new batch. See [custom
     GANs](own-code.md#several-discriminator-steps)."""
     regularisation: Regularisation = Regularisation()

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Added, Fraction, Natural, Positive, Rate, Settings, Weight, Width
+from degan.settings.schema.base import AgreedIfSet, Fraction, Natural, Positive, Rate, Settings, Weight, Width
 
 HUB_NAME = r"^[A-Za-z0-9][\w.-]{0,95}/[A-Za-z0-9][\w.-]{0,95}\Z"
 RESNET = "timm/resnet18.a1_in1k"
@@ -79,27 +79,27 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     image_size: Literal[32, 64, 128, 256] = 32
     """Height and width in pixels. Other images are cropped and resized."""
     features: Features = RESNET
-    pixel_head: Added[Annotated[int, msgspec.Meta(ge=0, le=100)]] = 0
+    pixel_head: AgreedIfSet[Annotated[int, msgspec.Meta(ge=0, le=100)]] = 0
     """Weight of an extra head on the pixels, which sees colour and class. The other heads together have weight 1. 0
     disables it."""
-    fine_head: Added[bool] = False
+    fine_head: AgreedIfSet[bool] = False
     """An extra head judges the finest detail, and the colour and layout of each class. It has weight 1."""
-    class_gain: Added[Rate] = 1.0
+    class_gain: AgreedIfSet[Rate] = 1.0
     """The generator's gains and biases of each class learn this many times faster. In a long run, a high gain
     makes each class collapse, unless it fades."""
-    class_gain_fades_after: Added[Natural] = 0
+    class_gain_fades_after: AgreedIfSet[Natural] = 0
     """After so many steps of the optimiser, that speed-up falls with 1 / steps, until none is left. 0: it stays."""
-    noise: Added[bool] = False
+    noise: AgreedIfSet[bool] = False
     """The generator adds noise to its feature maps, which varies the fine detail. The latent determines the noise."""
-    self_modulation: Added[bool] = False
+    self_modulation: AgreedIfSet[bool] = False
     """The latent scales and shifts the generator's feature maps, so that colours vary as in the real images."""
-    min_width: Added[Width] = 8
+    min_width: AgreedIfSet[Width] = 8
     """The generator has at least this many feature maps at each resolution."""
-    depth: Added[Literal[1, 2]] = 1
+    depth: AgreedIfSet[Literal[1, 2]] = 1
     """The generator's convolutions at each resolution."""
-    scales: Added[Literal[3, 4, 5]] = 3
+    scales: AgreedIfSet[Literal[3, 4, 5]] = 3
     """The discriminator's heads: on the stem of the ResNet and on its first stages. Later stages see larger shapes."""
-    two_stages: Added[bool] = False
+    two_stages: AgreedIfSet[bool] = False
     """For 128 or 256 pixels: the first 60% of the run trains a generator of 64 pixels, and the rest an upsampler,
     on crops. See [large images](gans.md#large-images)."""
 
@@ -212,7 +212,7 @@ class OwnTask(Settings, frozen=True, tag_field="name", tag="task"):
     """Your own model with its loss; see [custom models](own-code.md)."""
 
     image_size: CustomImageSize = 32
-    adversarial: Added[bool] = False
+    adversarial: AgreedIfSet[bool] = False
     """The model also trains against your `discriminator`, with a GAN's settings; see [paired
     images](own-code.md#paired-images). `--code` sets it."""
 
@@ -265,9 +265,9 @@ class Optimiser(Settings, frozen=True):
     `adamw`, the default is [0.9, 0.999], except in `one_shot`."""
     ema_decay: Fraction = 0.999
     """Decay of the EMA of the generator's weights. Evaluations and samples use the EMA."""
-    ema_ramp: Added[Fraction] = 0.0
+    ema_ramp: AgreedIfSet[Fraction] = 0.0
     """The EMA spans this share of the steps so far, but at least 100, until its decay reaches `ema_decay`. 0: off."""
-    decay_after: Added[Natural] = 0
+    decay_after: AgreedIfSet[Natural] = 0
     """After so many steps of an optimiser, its learning rate falls with 1 / sqrt(steps), in addition to `schedule`.
     0: off. Not for `sgd`, which counts no steps."""
     schedule: Literal["linear", "cosine", "late_linear", "two_stages"] | None = None
@@ -280,18 +280,18 @@ class Optimiser(Settings, frozen=True):
     mixed_precision: bool | Literal["bfloat16", "float16"] = False
     """The forward passes and the loss run under autocast; the weights stay float32. `true` is `bfloat16` where the
     device has it, else `float16`, with loss scaling. See [GPUs](gpu.md#memory-and-precision)."""
-    accumulate: Added[Positive] = 1
+    accumulate: AgreedIfSet[Positive] = 1
     """Batches of `data.batch_size` in one step, which applies the mean of their gradients. Not in `multi_discriminator`
     and `cellular`."""
-    weight_decay: Added[Weight | None] = None
+    weight_decay: AgreedIfSet[Weight | None] = None
     """As in `torch.optim`, also its default: 0.01 for `adamw`, else 0."""
-    momentum: Added[Fraction] = 0.0
+    momentum: AgreedIfSet[Fraction] = 0.0
     """The momentum of `sgd`."""
-    lr_scale: Added[Rate] = 1.0
+    lr_scale: AgreedIfSet[Rate] = 1.0
     """A factor on all learning rates, also those of your own optimiser."""
-    refresh_every: Added[Annotated[int, msgspec.Meta(ge=1, le=MAX_REFRESH_EVERY)]] = 10
+    refresh_every: AgreedIfSet[Annotated[int, msgspec.Meta(ge=1, le=MAX_REFRESH_EVERY)]] = 10
     """The steps between two computations of the eigenvectors of `soap`. Other optimisers ignore it."""
-    refresh_delay: Added[Natural] = 0
+    refresh_delay: AgreedIfSet[Natural] = 0
     """With a delay, a thread computes those eigenvectors, and they are used this many steps later, so that a GPU need
     not wait. It must be below `refresh_every`."""
 
@@ -335,14 +335,14 @@ class Regularisation(Settings, frozen=True):
     augment: tuple[Literal["color", "translation", "cutout", "shift"], ...] = ()
     """Differentiable augmentation of the discriminator's inputs: a list of `color`, `translation`, `cutout` and
     `shift`, a shorter translation with mirrored borders. The generator's gradient flows through it."""
-    augment_target: Added[Fraction] = 0.0
+    augment_target: AgreedIfSet[Fraction] = 0.0
     """Each worker augments only as many images as keep its discriminator's [lead](recipes.md#augmentation) at this
     value. 0: all images. Not with custom losses."""
-    reconstruction: Added[Weight] = 0.0
+    reconstruction: AgreedIfSet[Weight] = 0.0
     """Weight of the generator's loss for reconstructing each real image from a closed-form latent. 0: off. See [the
     recipe](gans.md#the-projected-gan)."""
-    reconstruction_fades_after: Added[Natural] = 0
+    reconstruction_fades_after: AgreedIfSet[Natural] = 0
     """After so many batches of a worker, that weight falls with 1 / batches. 0: it stays."""
-    warm_start: Added[Natural] = 0
+    warm_start: AgreedIfSet[Natural] = 0
     """This many initial batches per worker train the generator by reconstruction alone, at a third of the cost.
     `init_from` skips them, unless you set this beside a `recipe`."""

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from degan.settings.schema.base import Added, Positive, Private, Settings
+from degan.settings.schema.base import AgreedIfSet, Positive, Private, Settings
 
 # In a sum of two, each site would learn the other's contribution.
 MIN_SITES = 3
@@ -24,23 +24,23 @@ Epsilon = Annotated[float, msgspec.Meta(ge=0.01, le=1000)]
 class Privacy(Settings, frozen=True):
     """What a site hides from the other sites."""
 
-    secure_sum: Added[Annotated[int, msgspec.Meta(ge=MIN_SITES, le=MAX_SITES)] | Literal["all"] | None] = None
+    secure_sum: AgreedIfSet[Annotated[int, msgspec.Meta(ge=MIN_SITES, le=MAX_SITES)] | Literal["all"] | None] = None
     """Hide each site's update in a [secure sum](privacy.md#the-secure-sum) of at least this many sites, or of `all`."""
-    change_range: Added[Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)]] = 8.0
+    change_range: AgreedIfSet[Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)]] = 8.0
     """The largest change of a parameter in a round that the secure sum can encode."""
-    value_range: Added[Annotated[float, msgspec.Meta(ge=1, le=1e18)]] = 2.0**30
+    value_range: AgreedIfSet[Annotated[float, msgspec.Meta(ge=1, le=1e18)]] = 2.0**30
     """The same for buffers, and for the other vectors of an algorithm."""
     identities: Private[tuple[Fingerprint, ...]] = ()
     """Fingerprints of the other sites' [identities](privacy.md#identities) that this site accepts. With none, it
     pins each on first use."""
-    epsilon: Added[Epsilon | None] = None
+    epsilon: AgreedIfSet[Epsilon | None] = None
     """What a [private recipe](privacy.md#differential-privacy-for-patients) spends on each patient; smaller is more
     private."""
-    delta: Added[Annotated[float, msgspec.Meta(ge=1e-15, le=0.01)]] = 1e-5
+    delta: AgreedIfSet[Annotated[float, msgspec.Meta(ge=1e-15, le=0.01)]] = 1e-5
     """The probability with which epsilon may fail; keep it well below 1 / the number of patients."""
     budget: Private[Epsilon | None] = None
     """The total epsilon that all runs may spend on this site's data; without a value `epsilon`."""
-    colluders: Added[Positive | None] = None
+    colluders: AgreedIfSet[Positive | None] = None
     """With a secure sum, the sites share the noise. The guarantee holds if at most this many collude."""
     tick_s: Private[Annotated[float, msgspec.Meta(ge=0, le=3600)]] = 0.2
     """An answer waits for the next multiple of this time, which hides how long the site has computed."""

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from degan.settings.schema.base import Added, Natural, Positive, Private, Rate, Settings
+from degan.settings.schema.base import AgreedIfSet, Natural, Positive, Private, Rate, Settings
 
 # `run.steps` of a run that only its minutes or epochs end.
 UNLIMITED_STEPS = 10**9
@@ -16,16 +16,16 @@ class Run(Settings, frozen=True):
     steps: Positive = 2000
     """Steps of the run. In the modes with a leader a step is a round, and in cellular a generation. With `minutes` or
     `epochs` the first limit ends the run, and the steps are unlimited if they are missing or `null`."""
-    minutes: Added[Rate | None] = None
+    minutes: AgreedIfSet[Rate | None] = None
     """End the run after [this time](resuming.md#the-length-of-a-run). The start, pauses before a resume and the last
     evaluation do not count. The learning rate schedule follows the time."""
-    epochs: Added[Rate | None] = None
+    epochs: AgreedIfSet[Rate | None] = None
     """End the run after [this many passes](resuming.md#the-length-of-a-run) over the training data of all workers
     together."""
     extended_from: Private[str | None] = None
     """The file's limits when `--minutes` [extended the run](resuming.md#training-longer). degan writes this into a
     run's settings, so that the unchanged file resumes the extension."""
-    target: Added[Annotated[float, msgspec.Meta(ge=-1e18, le=1e18)] | None] = None
+    target: AgreedIfSet[Annotated[float, msgspec.Meta(ge=-1e18, le=1e18)] | None] = None
     """End the run at the first evaluation whose validation metric is [at least this good](resuming.md#a-target)."""
     log_every: Private[Positive] = 10
     """Steps between two lines of `stats.jsonl`."""
@@ -37,7 +37,7 @@ class Run(Settings, frozen=True):
     evaluate_samples: Annotated[int, msgspec.Meta(ge=64, le=2**63 - 1)] | None = None
     """Samples per evaluation. Without a value: 5,000 of a generator, 512 with `dinov2`, 500 with `fd_dinov2`, and the
     whole test set for a classifier."""
-    evaluate_reals: Added[Annotated[int, msgspec.Meta(ge=64, le=4096)]] = 1024
+    evaluate_reals: AgreedIfSet[Annotated[int, msgspec.Meta(ge=64, le=4096)]] = 1024
     """The most training images with which `dinov2` [compares the samples](evaluation.md#image-metrics). Fewer shorten
     the first evaluation, and raise the distance, also that of real images."""
     evaluate_batch_size: Private[Positive | None] = None
@@ -63,7 +63,7 @@ class Run(Settings, frozen=True):
     have one in common."""
     keep_best: bool = True
     """Also keep the checkpoint of [the best round](evaluation.md#the-best-round)."""
-    patience: Added[Positive | None] = None
+    patience: AgreedIfSet[Positive | None] = None
     """End the run after this many evaluations without a better [validation metric](evaluation.md#the-best-round).
     Without a value: never."""
     record: Private[bool] = False
@@ -86,10 +86,10 @@ class Run(Settings, frozen=True):
     test_sites: Private[tuple[Natural | str, ...]] = ()
     """The seats that [never train](evaluation.md#an-outside-test), and test the final model on all their data: names,
     or the last worker numbers."""
-    evaluate_only: Added[bool] = False
+    evaluate_only: AgreedIfSet[bool] = False
     """Train nothing: each site [tests the model](evaluation.md#a-given-model) of `init_from` on the samples that it has
     not seen."""
-    cross_test: Added[bool] = False
+    cross_test: AgreedIfSet[bool] = False
     """Each site's lone model is [tested at every other site](evaluation.md#lone-models-at-other-sites). Implies
     `run.baseline`."""
     share_lone_model: Private[bool] = True

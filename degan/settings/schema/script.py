@@ -4,13 +4,13 @@ from typing import Annotated
 
 import msgspec
 
-from degan.settings.schema.base import Added, Private, Settings
+from degan.settings.schema.base import AgreedIfSet, Private, Settings
 
 
 class Script(Settings, frozen=True):
     """How `--script` runs your training script."""
 
-    arguments: Added[tuple[str, ...]] = ()
+    arguments: AgreedIfSet[tuple[str, ...]] = ()
     """The script's arguments, the same at all sites. The arguments after `--` set them.
 
     `{data_root}` stands for the site's `data.root`, and `{out}` for the worker's folder for results."""

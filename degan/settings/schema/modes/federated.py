@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Literal
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Added, Fraction, Positive, Seconds, Settings, Share
+from degan.settings.schema.base import AgreedIfSet, Fraction, Positive, Seconds, Settings, Share
 from degan.settings.schema.modes.all_reduce import ALL_REDUCE, Conflict, check_all_reduce
 from degan.settings.schema.modes.base import Byzantine, FloatCodec, ModeSettings, Robust, Traits, check_trim
 from degan.settings.schema.modes.leader import MAX_PASS_S, Deadline, Leaders, Quorum, check_leaders
@@ -69,7 +69,7 @@ class Federated(ModeSettings, frozen=True, tag="federated"):
     reduce: Robust = "mean"
     byzantine: Byzantine = 1
     stragglers: Stragglers = Stragglers()
-    route: Added[Literal["leader", "all_reduce"]] = "leader"
+    route: AgreedIfSet[Literal["leader", "all_reduce"]] = "leader"
     """`leader`: one worker reads all answers. `all_reduce`: there is no leader, each worker averages a share of the
     model, and all take part in each round (`fraction: 1`). See [large models and many workers](all_reduce.md)."""
 

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Literal
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Added, Fraction, Natural, Positive, Rate, Seconds, Settings, Share, Weight
+from degan.settings.schema.base import AgreedIfSet, Fraction, Natural, Positive, Rate, Seconds, Settings, Share, Weight
 from degan.settings.schema.modes.base import Codec, ModeSettings, Traits, Updates, check_updates
 
 if TYPE_CHECKING:
@@ -232,7 +232,7 @@ class Gossip(ModeSettings, frozen=True, tag="gossip"):
     dropout: Dropout = Dropout()
     record: Record = Record()
     updates: Updates = "simultaneous"
-    local_time_s: Added[Seconds | None] = None
+    local_time_s: AgreedIfSet[Seconds | None] = None
     """How long each worker trains before its weights are averaged, instead of `local_steps`. See [passes by the
     clock](modes/streaming_diloco.md#passes-by-the-clock)."""
 

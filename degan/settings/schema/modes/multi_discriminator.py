@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Literal
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Added, Positive, Weight
+from degan.settings.schema.base import AgreedIfSet, Positive, Weight
 from degan.settings.schema.modes.base import Byzantine, Codec, ModeSettings, Robust, Traits, check_trim
 from degan.settings.schema.modes.federated import Federated, Stragglers
 from degan.settings.schema.modes.leader import Deadline, Leaders, Quorum, check_leaders
@@ -40,7 +40,7 @@ class MultiDiscriminator(ModeSettings, frozen=True, tag="multi_discriminator"):
     """Whether the leader also has a discriminator and a shard."""
     batches: Positive | Literal["log"] = 1
     """Generated batches of a round. `log` is floor(ln N) for N workers, and at least 1."""
-    own_classes: Added[bool] = False
+    own_classes: AgreedIfSet[bool] = False
     """Each worker judges only generated samples of the classes that it holds, in its own proportions, and keeps its
     discriminator. `batches` is then the size of a pool from which all workers pick."""
     discriminator_steps: Positive = 1

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import msgspec
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Added, Natural, Seconds, Share
+from degan.settings.schema.base import AgreedIfSet, Natural, Seconds, Share
 from degan.settings.schema.modes.all_reduce import ALL_REDUCE, Conflict, check_all_reduce
 from degan.settings.schema.modes.base import (
     Byzantine,
@@ -25,7 +25,7 @@ LowRank = Literal["rank1", "rank2", "rank3", "rank4", "rank6", "rank8", "rank12"
 PartCodec = Literal[Codec, "int8_zstd", "topk", "sign", LowRank]
 # In an exchange of weights, these encode differences from the agreed weights.
 DIFFERENCE_CODECS = ("int8", "int8_zstd", "topk", "sign")
-PassTime = Added[Seconds | None]
+PassTime = AgreedIfSet[Seconds | None]
 
 
 def _declares_time(struct: type[ModeSettings]) -> bool:
@@ -63,13 +63,13 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     """`simultaneous`: both gradients are taken at the same parameters. `alternating`: the discriminator's step comes
     first, and the generator's gradient is taken against the updated discriminator. With `exchange: gradients`,
     `alternating` needs `own: lookahead` or a local discriminator."""
-    route: Added[Literal["direct", "all_reduce"]] = "direct"
+    route: AgreedIfSet[Literal["direct", "all_reduce"]] = "direct"
     """`direct`: each worker reads every peer's slice. `all_reduce`: each averages a share of the slice, so it
     receives less than twice the slice from any number of workers. See [all-reduce](all_reduce.md)."""
     local_time_s: PassTime = None
     """Each worker trains for this time between two parts, and is weighted by its number of steps. A step of `run` is
     then such a pass. See [passes by the clock](modes/streaming_diloco.md#passes-by-the-clock)."""
-    lookahead_scale: Added[Share] = 1.0
+    lookahead_scale: AgreedIfSet[Share] = 1.0
     """With `own: lookahead`, the factor on the unapplied gradients in the trial step. They stand in for the mean of all
     workers, which has less noise; with small batches, try 1 / sqrt(workers)."""
 
