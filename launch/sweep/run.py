@@ -176,7 +176,21 @@ def make(
     if not any(one.mode.is_own for one in runs):
         code = code_option.for_workers(code, base)
     source = {} if file is None else read_blocks(degan.settings.find_experiment(file))
-    return Sweep(folder, base, points, at_once, resume, code, way, commands or Commands(), source, tuple(overrides))
+    sweep = Sweep(folder, base, points, at_once, resume, code, way, commands or Commands(), source, tuple(overrides))
+    _check_comparable(sweep, file)
+    return sweep
+
+
+def _check_comparable(sweep: Sweep, file: str | Path | None) -> None:
+    """Raise UsageError if a run would begin with other settings than a stored one has, beyond the grid's."""
+    if all((sweep.folder(point) / SETTINGS).exists() for point in sweep.cells):
+        return
+    for point in sweep.cells:
+        if keys := _outdated_settings(sweep, point, file):
+            raise UsageError(
+                f"{point.name} has begun with other {', '.join(keys)} than new runs would get; to keep its values, "
+                f"give {sweep.out / SETTINGS} as the file, or choose another --out"
+            )
 
 
 def _stored_settings(folder: Path) -> dict[str, Any]:
@@ -247,8 +261,8 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
     waiting = deque(point for point in sweep.cells if point.name not in finished)
     log.log(f"{len(sweep.cells)} runs in {sweep.out}, {len(waiting)} to go, {sweep.at_once} at once")
     for point in sweep.cells:
-        if keys := _outdated_settings(sweep, point):
-            log.warn(f"warning: {point.name} keeps the {', '.join(keys)} that it began with; new runs get other values")
+        if keys := _outdated_settings(sweep, point, sweep.out / SOURCE):
+            log.warn(f"warning: {point.name} keeps the {', '.join(keys)} that it began with")
 
     running: list[_RunningProcess] = []
     pacer = Pacer(first_s=FIRST_REMINDER_S)
@@ -284,11 +298,11 @@ def _describe_running(running: list[_RunningProcess], waiting: int) -> str:
     return f"running: {runs}; {waiting} more to go"
 
 
-def _outdated_settings(sweep: Sweep, point: GridPoint) -> list[str]:
+def _outdated_settings(sweep: Sweep, point: GridPoint, file: str | Path | None) -> list[str]:
     """The settings in which a stored run differs from a new one. An edit of the file may change only some runs."""
     with contextlib.suppress(UsageError):
         if stored := _stored_settings(sweep.folder(point)):
-            new = degan.settings.load(sweep.out / SOURCE, [*sweep.overrides, *point.settings], code=sweep.code)
+            new = degan.settings.load(file, [*sweep.overrides, *point.settings], code=sweep.code)
             # A launcher may set the number of workers.
             values = degan.settings.agreed(new) | {WORKERS: stored[WORKERS]}
             if values[BETAS] == list(ADAM_BETAS) and stored[BETAS] == list(Optimiser().betas):

@@ -94,7 +94,7 @@ MUTANTS = (
         "degan/migrations/sweeps.py",
         "return resolved, ()",
         "return source, shared",
-        f"{SWEEP}::test_in_a_released_sweep_only_a_begun_run_keeps_inherited_defaults",
+        f"{SWEEP}::test_a_begun_run_keeps_inherited_defaults_and_is_not_compared_with_others",
     ),
     Mutant(
         "a new mode inherits a default that it cannot take",

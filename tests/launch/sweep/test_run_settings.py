@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 import degan.settings
+from degan.errors import UsageError
 from degan.settings import yaml_text
 from launch import options
 from launch.local.plan import check_folder, load_experiment
@@ -71,14 +72,17 @@ def test_each_run_has_the_settings_of_degan_local(started, blocks, overrides, ke
         assert started == expected
 
 
-def test_in_a_released_sweep_only_a_begun_run_keeps_inherited_defaults(started, capsys):
+def test_a_begun_run_keeps_inherited_defaults_and_is_not_compared_with_others(started):
     Path("mine.yaml").write_text(yaml_text.dump(SMALLEST | {"model": {"name": "lsgan"}}))
     store(Path("out"), degan.settings.load("mine.yaml"))
     store(Path("out/name=dcgan,seed=1"), degan.settings.load("out", ["model.name=dcgan"]))
 
-    sweep.run(sweep.make("mine.yaml", ["model.name=dcgan", "seed=1,2"], "out", resume=True), Output())
-    assert [one.model.latent for one in started.values()] == [100, 64]
-    assert "".join(capsys.readouterr()).count("model.latent") == 1
+    sweep.run(sweep.make("mine.yaml", ["model.name=dcgan", "seed=1"], "out", resume=True), Output())
+    grids = ["model.name=dcgan", "seed=1,2"]
+    with pytest.raises(UsageError, match=r"model\.latent.*out/experiment\.yaml"):
+        sweep.make("mine.yaml", grids, "out", resume=True)
+    sweep.run(sweep.make("out/experiment.yaml", grids, "out", resume=True), Output())
+    assert [one.model.latent for one in started.values()] == [100, 100]
 
 
 def test_an_edit_that_changes_only_one_stored_run_is_named(started, capsys, monkeypatch):
