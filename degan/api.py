@@ -18,8 +18,8 @@ import json
 import logging
 import sys
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from numbers import Integral
 from pathlib import Path
 from types import MappingProxyType
@@ -148,10 +148,13 @@ class Run:
         count: int | None = None,
         *,
         seed: int = 0,
+        seeds: str | int | Iterable[int] | None = None,
+        latents: Any = None,
         label: int | str | None = None,
         truncation: float = 1.0,
         interpolate: int | None = None,
         as_8_bits: bool = False,
+        out: str | Path | None = None,
         worker: int | None = None,
         model: str | None = None,
         step: int | None = None,
@@ -162,11 +165,15 @@ class Run:
 
         Args:
             count: the number of samples, by default 64. With `interpolate`, the number of paths, by default 8.
-            seed: the seed of the random latents.
+            seed: the seed of the whole draw.
+            seeds: in place of `count` and `seed`, one sample for each seed, such as `[1, 5]` or `"1,5,9-12"`.
+            latents: in place of seeds, an `.npz` file with latents, a result of this method, or an array (N, latent).
             label: only this class, by its index or its name.
             truncation: the factor of the latents; below 1 the samples are more typical, and vary less.
-            interpolate: the number of samples on each path from one sample to another of its class.
+            interpolate: the number of samples on each path from one sample to another of its class. With `seeds`
+                or `latents`, the paths form one loop through these.
             as_8_bits: return uint8, also if the training images have more bits.
+            out: also write the samples to this file or folder, like `--out`.
             worker: the worker whose model to use; None for the first that has one.
             model: which of the run's models to use, as `name` in `load`; None for the newest checkpoint.
             step: the step of an earlier model, as in `load`.
@@ -174,28 +181,39 @@ class Run:
             code: as in `predict`.
 
         Returns:
-            Arrays by name, as in `--out FILE.npz`. These are `images` or `points` and, where they apply, `labels`,
-                `class_names` and `window`.
+            Arrays by name, as in `--out FILE.npz`. These are `images` or `points`, `latents` and, where they
+                apply, `labels`, `class_names`, `seeds`, `window` and what else `latents=` needs to repeat the samples.
 
         Raises:
             UsageError: the run has no generator, or an argument is out of range.
+            OSError: `out` cannot be written.
         """
         from degan.storage.artifacts.samples import as_arrays
         from degan.synthetic.drawing import StoredGenerator
-        from degan.synthetic.options import DrawOptions
-        from degan.synthetic.output import draw
+        from degan.synthetic.options import PYTHON, DrawOptions, parse_seeds
+        from degan.synthetic.output import SampleRequest, draw, write
 
         folder = Path(self.folder)
-        options = DrawOptions(count, seed, truncation, interpolate, as_8_bits)
-        options.check("{}={!r}")
+        options = DrawOptions(
+            count, seed, truncation, interpolate, as_8_bits, parse_seeds(seeds, PYTHON), latents, PYTHON
+        )
+        options.check()
+        kind = "" if out is None else options.output_kind(str(out))
         user_code.use(None if code is None else str(code))
         with user_code.using({} if code else _networks_of(folder)):
             sampler = StoredGenerator.load(folder, worker, model_names.from_arguments(model, step=step), device, step)
         sampler = sampler.with_options(options)
-        if sampler.units_caveat:
-            log.warning("%s", sampler.units_caveat)
-        labels = sampler.drawn if label is None else (sampler.label_of(str(label), log.warning, "label="),)
-        return as_arrays(draw(sampler, options.draws, int(seed), labels, interpolate, balanced=False))
+        only = None if label is None else sampler.label_of(str(label), log.warning, "label=")
+        stream = draw(sampler, options, only)
+        if out is None:
+            if sampler.units_caveat:
+                log.warning("%s", sampler.units_caveat)
+            return as_arrays(stream)
+
+        written, returned = itertools.tee(stream.batches)
+        request = SampleRequest(folder, Path(out), kind, int(seed), sampler.drawn if only is None else (only,))
+        write(sampler, replace(stream, batches=written), request, log.warning)
+        return as_arrays(replace(stream, batches=returned))
 
     def metrics(self) -> list[dict[str, Any]]:
         """Return one dict per logged metric value, with the keys worker, step, metric and value.

@@ -2,7 +2,7 @@
 
 The suffix of PATH selects the output: FILE.png one grid; FILE.npz one array `images` of shape
 (N, H, W, C) (points: float32 `points` of shape (N, 2)); DIR/ or a name without a suffix one image per sample;
-FILE.gif or FILE.webp an animation of `--interpolate`.
+FILE.gif, FILE.webp or FILE.mp4 an animation of `--interpolate`. An .npz file also has the latents, for `--latents`.
 Images are uint8, or in the units of training images with more than 8 bits.
 For a conditional run, the array and the folder include labels. `--dataset` writes class folders and a dataset card.
 """
@@ -17,7 +17,7 @@ from degan.errors import UsageError, os_errors
 from degan.settings.loading import FILE
 from degan.storage.runs import model_names, symptoms
 from degan.storage.runs.folder import read_run
-from degan.synthetic.options import COUNT, PATH_COUNT, DrawOptions
+from degan.synthetic.options import COMMAND, COUNT, PATH_COUNT, DrawOptions, parse_seeds
 from degan.utils import console, device_option
 from degan.utils.option_checks import DefaultInt, no_effect
 
@@ -40,12 +40,19 @@ def _parser() -> console.Parser:
         metavar="N",
         help=f"number of samples (default: {COUNT}), or of paths ({PATH_COUNT})",
     )
-    parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of the latents (default: 0)")
+    parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of the whole draw (default: 0)")
+    parser.add_argument("--seeds", metavar="LIST", help="one sample for each of these seeds, such as 1,5,9-12")
+    parser.add_argument(
+        "--latents", metavar="FILE", help="the latents in an .npz file of this command or degan project"
+    )
     parser.add_argument(
         "--truncation", type=float, default=1.0, metavar="PSI", help="scale the latents; below 1, samples vary less"
     )
     parser.add_argument(
-        "--interpolate", type=int, metavar="N", help="draw paths of N samples each: rows of a grid, or N frames"
+        "--interpolate",
+        type=int,
+        metavar="N",
+        help="draw a loop through --seeds or --latents, with N samples for each; else random paths of N samples",
     )
     parser.add_argument(
         "--8-bit", action="store_true", dest="as_8_bits", help="write 0 to 255, also if the data has more bits"
@@ -54,7 +61,7 @@ def _parser() -> console.Parser:
         "--out",
         required=True,
         metavar="PATH",
-        help="FILE.png, FILE.npz, DIR/ for one file per sample, or FILE.gif or FILE.webp to animate paths",
+        help="FILE.png, FILE.npz, DIR/ for one file per sample, or FILE.gif, .webp or .mp4 to animate --interpolate",
     )
     parser.add_argument("--dataset", action="store_true", help="write one folder per class, and a dataset card")
     parser.add_argument(
@@ -69,14 +76,22 @@ def _parser() -> console.Parser:
 @console.command("degan generate")
 def main(argv: list[str]) -> int:
     arguments = _parser().parse_args(argv)
-    kind = _output_kind(arguments.out)
     count = None if isinstance(arguments.count, DefaultInt) else arguments.count
-    options = DrawOptions(count, arguments.seed, arguments.truncation, arguments.interpolate, arguments.as_8_bits)
-    options.check("--{} {}")
+    options = DrawOptions(
+        count,
+        arguments.seed,
+        arguments.truncation,
+        arguments.interpolate,
+        arguments.as_8_bits,
+        seeds=parse_seeds(arguments.seeds, COMMAND),
+        latents=arguments.latents,
+    )
+    options.check()
+    kind = options.output_kind(arguments.out)
     _check_arguments(arguments, kind)
     # Torch takes seconds to load; a mistyped path is reported before that.
     from degan.synthetic.drawing import StoredGenerator
-    from degan.synthetic.output import SampleRequest, write
+    from degan.synthetic.output import SampleRequest, draw, write
 
     run = Path(arguments.run)
     worker = arguments.worker if arguments.cell is None else arguments.cell
@@ -84,27 +99,31 @@ def main(argv: list[str]) -> int:
     if options.as_8_bits and len(sampler.sample_shape) != 3:
         raise no_effect("--8-bit", "the samples are not images")
     sampler = sampler.with_options(options)
+    label = None if arguments.label is None else sampler.label_of(arguments.label, _note)
+    stream = draw(sampler, options, label, balanced=arguments.dataset)
     request = SampleRequest(
         run=run,
         path=Path(arguments.out),
         kind="dataset" if arguments.dataset else kind,
-        count=options.draws,
         seed=arguments.seed,
-        labels=sampler.drawn if arguments.label is None else (sampler.label_of(arguments.label, _note),),
+        labels=sampler.drawn if label is None else (label,),
         drop_copies=arguments.drop_copies,
         data=degan.settings.load(run / FILE, arguments.set, is_start=False).data if arguments.set else None,
-        interpolate=options.interpolate,
     )
     if arguments.dataset and sys.stderr.isatty():
         _note("drawing and checking the samples; on a CPU, the checks can take a few minutes")
     with os_errors(f"cannot write {arguments.out}"):
-        results = write(sampler, request, _note)
+        results = write(sampler, stream, request, _note)
     if run.is_dir() and symptoms.has_copies(read_run(run, with_images=False)):
         is_filtered = arguments.dataset or arguments.drop_copies
         remedy = "the check misses some" if is_filtered else "these samples are not checked without --drop-copies"
         _note(f"the run's last evaluation found copies of training images, and {remedy}; do not publish them")
-    paths = f" path{'s' if options.draws > 1 else ''} of {options.interpolate}" if options.interpolate else ""
-    print(f"{options.draws}{paths} samples {sampler.origin} in {arguments.out}", *results, sep="\n")
+    amount = f"{stream.count} samples"
+    if stream.is_loop:
+        amount = f"a loop of {amount}"
+    elif options.interpolate:
+        amount = f"{options.draws} path{'s' if options.draws > 1 else ''} of {options.interpolate} samples"
+    print(f"{amount} {sampler.origin} in {arguments.out}", *results, sep="\n")
     return 0
 
 
@@ -116,8 +135,8 @@ def _check_arguments(arguments: argparse.Namespace, kind: str) -> None:
     """Refuse options that do not fit together. Raises UsageError."""
     if arguments.interpolate and (arguments.dataset or arguments.drop_copies):
         raise UsageError("--dataset and --drop-copies need independent samples; leave them out, or --interpolate")
-    if kind == "animation" and not arguments.interpolate:
-        raise UsageError(f"--out {arguments.out} is an animation; add --interpolate FRAMES, or use FILE.png for a grid")
+    if (arguments.seeds or arguments.latents is not None) and (arguments.dataset or arguments.drop_copies):
+        raise UsageError("--dataset and --drop-copies replace samples; use --count instead of --seeds or --latents")
     if arguments.model == "mixture" and arguments.worker is not None:
         raise UsageError("--mixture draws from a cell, not a worker; use --cell instead of --worker")
     if arguments.cell is not None and arguments.model != "mixture":
@@ -131,19 +150,3 @@ def _check_arguments(arguments: argparse.Namespace, kind: str) -> None:
     for setting in arguments.set:
         if not setting.startswith("data.") or setting.startswith(("data.split", "data.download")):
             raise UsageError(f"--set {setting.partition('=')[0]}: expected the data's location, such as data.root=DIR")
-
-
-def _output_kind(out: str) -> str:
-    """The output that a path asks for: png, npz, animation or folder. Raises UsageError."""
-    path = Path(out)
-    if out.endswith("/") or (out and path.is_dir()):
-        return "folder"
-    suffix = path.suffix.lower().removeprefix(".")
-    if suffix in ("", "png", "npz") and path.name:
-        return suffix or "folder"
-    if suffix in ("gif", "webp"):
-        return "animation"
-    raise UsageError(
-        f"--out {out}: expected FILE.png for one grid, FILE.npz for one array, FILE.gif or FILE.webp for an "
-        f"animation, or a folder with one image per sample, which ends with a slash: {out}/"
-    )

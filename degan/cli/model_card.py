@@ -37,7 +37,7 @@ from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.standardise import Standardise
 from degan.reports.text import many, printable
 from degan.settings import Experiment
-from degan.settings.schema.models import Pretrained
+from degan.settings.schema.models import OwnModel, Pretrained
 from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.runs import choice, likeness, metrics, model_names, provenance
@@ -143,7 +143,7 @@ def _usage_section(described: Description) -> Iterator[str]:
     if described.outputs in _OUTPUTS:
         yield f"Output: {_OUTPUTS[described.outputs]}."
     elif described.kind == "generator":
-        yield f"Output: samples of {format_shape(described.sample_shape)}."
+        yield from _generator_usage(described)
     if described.units is not msgspec.UNSET:
         black, white = described.units.window
         yield (
@@ -158,6 +158,23 @@ def _usage_section(described: Description) -> Iterator[str]:
     elif described.kind == "classifier":
         yield f"The run does not record the names of its {described.classes:,} classes."
     yield "The file's metadata `degan` has all of this as JSON."
+
+
+def _generator_usage(described: Description) -> Iterator[str]:
+    yield (
+        "The latents follow the standard normal distribution: independent values with mean 0 and variance 1. Seed S of "
+        f"`degan generate --seeds` is `numpy.random.RandomState(S).randn(1, {described.inputs[0].shape[0]})`."
+    )
+    shape = format_shape(described.sample_shape)
+    if described.output_range is msgspec.UNSET:
+        yield f"Output: samples of {shape}, in the units of the training samples; their range is not bounded."
+        return
+    yield (
+        f"Output: samples of {shape}, channels first, in the range from -1 to 1. "
+        "An output x is the 8-bit value round((x + 1) * 127.5)."
+    )
+    if isinstance(described.experiment().model, OwnModel):
+        yield "A custom generator may exceed this range; `degan generate` clips its outputs."
 
 
 def _training_section(settings: Experiment, training: TrainingOrigin, run: Path, chosen: str) -> Iterator[str]:

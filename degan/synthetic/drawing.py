@@ -1,37 +1,31 @@
 """Draws labelled samples from a run's stored generator or mixture, and resolves the names of its classes."""
 
-import functools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
 
-from degan.data.base import Batch
 from degan.data.names import few, normal, shown
 from degan.data.units import Units, has_wide_files
 from degan.errors import UsageError
-from degan.models.class_mixture import ClassMixture, with_member_of
 from degan.models.private_generator import Generator as PrivateGenerator
 from degan.settings import Experiment
 from degan.storage.artifacts.class_names import safe_folder_names
 from degan.storage.artifacts.description import Description
-from degan.storage.artifacts.rebuilding import run_generator
+from degan.storage.artifacts.samples import Generated
 from degan.storage.runs.folder import METRICS, recorded_classes
 from degan.storage.runs.likeness import summary
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.model_names import Name
-from degan.synthetic.interpolation import slerp
+from degan.synthetic.inputs import Inputs, check_indices, latents_of_seeds, read, rows_of
+from degan.synthetic.interpolation import arc, loop
 from degan.synthetic.options import DrawOptions
+from degan.synthetic.rendering import Renderer
 from degan.trained.saved import Saved
 from degan.training.device import pick_for_command
 from degan.training.random_generators import CPU
 from degan.utils.seeds import spawn_seed
-
-_PATH_BATCH_SIZE = 256
-
-# Maps latents, and their labels if the generator is conditional, to samples.
-Generate = Callable[[torch.Tensor, torch.Tensor | None], torch.Tensor]
 
 
 @dataclass(frozen=True)
@@ -44,12 +38,11 @@ class StoredGenerator:
         classes: the names of all classes; empty if the generator is not conditional.
         drawn: the classes that it has been trained on; (0,) if it is not conditional.
         data_digest: the digest of the training data; None if the run does not record it.
-        passes: yields the latents for a number of samples in batches, each with its generating function.
+        passes: yields random `latents` for a number of samples in batches; with `members` if they do not select these.
         device: the generator's device; its samples stay there, and their labels are on the CPU.
         units: the units of its training images; None for 8 bits, and if they are unknown.
         units_caveat: why the samples of wide images lack units, or why these are doubtful; "" if there is no reason.
         truncation: the factor of all latents; a lower one gives more typical and less varied samples.
-        is_mixture: whether the latents also select one of several generators.
         likeness: the DINOv2 metrics that the run has recorded for it, as sentences.
     """
 
@@ -60,12 +53,12 @@ class StoredGenerator:
     classes: tuple[str, ...]
     drawn: tuple[int, ...]
     data_digest: str | None
-    passes: Callable[[int, torch.Generator], Iterator[tuple[Generate, torch.Tensor]]]
+    passes: Callable[[int, torch.Generator], Iterator[Inputs]]
+    renderer: Renderer
     device: torch.device = CPU
     units: Units | None = None
     units_caveat: str = ""
     truncation: float = 1.0
-    is_mixture: bool = False
     likeness: Sequence[str] = ()
 
     @classmethod
@@ -99,11 +92,11 @@ class StoredGenerator:
         owner = saved.worker if mixture is None else mixture.cell
         home = run if owner is None else run / f"w{owner}"
 
-        def passes(count: int, random: torch.Generator) -> Iterator[tuple[Generate, torch.Tensor]]:
+        def passes(count: int, random: torch.Generator) -> Iterator[Inputs]:
             if mixture is None:
-                return ((saved.generate, latents) for latents in saved.latents(count, random))
+                return ({"latents": latents} for latents in saved.latents(count, random))
             return (
-                (functools.partial(run_generator, network), latents)
+                {"latents": latents, "members": torch.full((len(latents),), mixture.networks.index(network))}
                 for network, latents in mixture.passes(count, random)
             )
 
@@ -119,10 +112,10 @@ class StoredGenerator:
             drawn=tuple(saved.drawn_classes) if is_conditional else (0,),
             data_digest=saved.data_digest,
             passes=passes,
+            renderer=Renderer(saved, target_device),
             device=target_device,
             units=saved.description.units or None,
             units_caveat=_units_caveat(saved.description),
-            is_mixture=mixture is None and isinstance(saved.network, ClassMixture),
             likeness=_recorded_likeness(run, saved),
         )
 
@@ -131,42 +124,75 @@ class StoredGenerator:
         truncated = replace(self, truncation=options.truncation)
         return replace(truncated, units=None, units_caveat="") if options.as_8_bits else truncated
 
-    @torch.no_grad()
-    def batches(self, count: int, seed: int, labels: Sequence[int], balanced: bool = True) -> Iterator[Batch]:
+    def batches(self, count: int, seed: int, labels: Sequence[int], balanced: bool = True) -> Iterator[Generated]:
         """Yield `count` samples that cycle through these labels.
 
         Args:
             balanced: whether the cycle continues from batch to batch. Without `--dataset` it restarts in each, so that
                 a seed gives the same samples as in earlier releases.
         """
-        for generate, latents, batch_labels in self._labelled_passes(count, seed, labels, balanced):
-            yield self._draw(generate, latents * self.truncation, batch_labels)
+        for number, inputs in enumerate(self._labelled_passes(count, seed, labels, balanced)):
+            yield from self._render_batch(inputs, spawn_seed(seed, "batch", number))
 
-    @torch.no_grad()
-    def paths(self, count: int, steps: int, seed: int, labels: Sequence[int]) -> Iterator[Batch]:
+    def paths(self, count: int, steps: int, seed: int, labels: Sequence[int]) -> Iterator[Generated]:
         """Yield `count` interpolations of `steps` samples, from each sample of `batches` to a new one of its class."""
         random = torch.Generator().manual_seed(spawn_seed(seed, "interpolation"))
-        for generate, starts, path_labels in self._labelled_passes(count, seed, labels, balanced=False):
-            for start, label in zip(starts, path_labels, strict=True):
-                end = torch.randn(len(start), generator=random)
-                for first in range(0, steps, _PATH_BATCH_SIZE):
-                    fractions = torch.arange(first, min(first + _PATH_BATCH_SIZE, steps)) / (steps - 1)
-                    latents = slerp(start, end, fractions) * self.truncation
-                    if self.is_mixture:
-                        latents = with_member_of(start * self.truncation, latents)
-                    yield self._draw(generate, latents, label.repeat(len(latents)))
+        for inputs in self._labelled_passes(count, seed, labels, balanced=False):
+            # The truncated latent selects the member.
+            starts = self.renderer.with_members(self._truncated(inputs)) | inputs
+            for start in _rows(starts):
+                end = torch.randn(self.renderer.latent, generator=random)
+                for points, _ in arc(start, end, steps, intervals=steps - 1):
+                    yield from self._render_batch(points, spawn_seed(seed, "path", *points["latents"][0].tolist()))
 
-    def _draw(self, generate: Generate, latents: torch.Tensor, labels: torch.Tensor) -> Batch:
-        return Batch(generate(latents, labels if self.classes else None), labels)
+    def loop(self, keys: Inputs, steps: int) -> Iterator[Generated]:
+        """Yield `steps` samples from each row of `keys` towards the next, and from the last towards the first."""
+        for points in loop(_rows(self.renderer.with_members(keys)), steps):
+            yield from self.renderer.render(points)
 
-    def _labelled_passes(
-        self, count: int, seed: int, labels: Sequence[int], balanced: bool
-    ) -> Iterator[tuple[Generate, torch.Tensor, torch.Tensor]]:
+    def inputs_of_seeds(self, seeds: Sequence[int], label: int | None) -> Inputs:
+        """Return a row for each seed. Without a label, the seed also selects the class."""
+        labels = [self.drawn[seed % len(self.drawn)] if label is None else label for seed in seeds]
+        latents = latents_of_seeds(seeds, self.renderer.latent)
+        return self._truncated({"latents": latents, "labels": torch.tensor(labels)})
+
+    def inputs_of_latents(self, source: object, label: int | None, where: str, label_option: str) -> Inputs:
+        """Return the rows of `inputs.read`, whose classes a label replaces.
+
+        Raises:
+            UsageError: they do not fit this generator.
+        """
+        inputs = read(source, self.renderer.latent, where)
+        count = len(inputs["latents"])
+        if label is not None:
+            inputs = {"latents": inputs["latents"], "labels": torch.full((count,), label)}
+        elif not self.classes:
+            inputs.pop("next_labels", None)
+            inputs["labels"] = torch.zeros(count, dtype=torch.int64)
+        elif "labels" not in inputs:
+            raise UsageError(f"{where} has no `labels`, and the generator has classes; add them, or {label_option}")
+        if len(self.renderer.members) == 1:
+            inputs = {name: values for name, values in inputs.items() if name not in ("members", "next_members")}
+
+        check_indices(inputs, "labels", self.drawn, where)
+        check_indices(inputs, "members", range(len(self.renderer.members)), where)
+        return self._truncated(inputs)
+
+    def _truncated(self, inputs: Inputs) -> Inputs:
+        return inputs | {"latents": inputs["latents"] * self.truncation}
+
+    def _render_batch(self, inputs: Inputs, batch_id: int) -> Iterator[Generated]:
+        return self.renderer.render(
+            self._truncated(inputs) | {"batch_ids": torch.full_like(inputs["labels"], batch_id)}
+        )
+
+    def _labelled_passes(self, count: int, seed: int, labels: Sequence[int], balanced: bool) -> Iterator[Inputs]:
         cycle = torch.tensor(labels)
         done = 0
-        for generate, latents in self.passes(count, torch.Generator().manual_seed(seed)):
-            yield generate, latents, cycle[(torch.arange(len(latents)) + (done if balanced else 0)) % len(cycle)]
-            done += len(latents)
+        for inputs in self.passes(count, torch.Generator().manual_seed(seed)):
+            size = len(inputs["latents"])
+            yield inputs | {"labels": cycle[(torch.arange(size) + (done if balanced else 0)) % len(cycle)]}
+            done += size
 
     def label_of(self, text: str, note: Callable[[str], None], option: str = "--class ") -> int:
         """Resolve `--class` to a label, given the class's index, its name, or the name of its folder.
@@ -210,6 +236,10 @@ class StoredGenerator:
             label for label, name in enumerate(self.classes) if normal(name.casefold()) == normal(text.casefold())
         ]
         return matches[0] if len(matches) == 1 else None
+
+
+def _rows(inputs: Inputs) -> list[Inputs]:
+    return [rows_of(inputs, slice(row, row + 1)) for row in range(len(inputs["latents"]))]
 
 
 def _recorded_likeness(run: Path, saved: Saved) -> list[str]:

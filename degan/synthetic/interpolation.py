@@ -2,12 +2,44 @@
 
 A straight line between two normal vectors passes through shorter vectors than the generator was trained on, so a path
 follows the arc between them. Source: White, "Sampling Generative Networks", 2016 (arXiv:1609.04468).
+
+A generator takes only whole classes, and a mixture has nothing between its members. So where two ends differ in either,
+both generate each latent of the arc, and their samples are cross-faded.
 """
+
+from collections.abc import Iterator
 
 import torch
 
+from degan.synthetic.inputs import Inputs
+
 # Below this sine of their angle two latents are on one line, and there is no arc between them.
 _MIN_SINE = 1e-6
+_BATCH_SIZE = 256
+
+
+def arc(start: Inputs, end: torch.Tensor, count: int, intervals: int) -> Iterator[tuple[Inputs, torch.Tensor]]:
+    """Yield the first `count` points of an arc of equal intervals, in batches, each with its fractions of the arc.
+
+    Args:
+        start: one row, whose label and member all points keep.
+        end: a latent.
+    """
+    for first in range(0, count, _BATCH_SIZE):
+        fractions = torch.arange(first, min(first + _BATCH_SIZE, count)) / intervals
+        kept = {name: start[name].repeat(len(fractions)) for name in ("labels", "members") if name in start}
+        yield {"latents": slerp(start["latents"][0], end, fractions)} | kept, fractions
+
+
+def loop(keys: list[Inputs], steps: int) -> Iterator[Inputs]:
+    """Yield `steps` points from each row towards the next, and from the last towards the first; no row comes twice."""
+    varying = [name for name in ("labels", "members") if len({int(key.get(name, 0)) for key in keys}) > 1]
+    for start, end in zip(keys, keys[1:] + keys[:1], strict=True):
+        is_faded = any(start[name] != end[name] for name in varying)
+        for points, fractions in arc(start, end["latents"][0], steps, intervals=steps):
+            if varying:
+                points["blends"] = fractions if is_faded else torch.zeros_like(fractions)
+            yield points | {f"next_{name}": end[name].repeat(len(fractions)) for name in varying}
 
 
 def slerp(start: torch.Tensor, end: torch.Tensor, fractions: torch.Tensor) -> torch.Tensor:

@@ -21,6 +21,7 @@ from degan.storage.artifacts.samples import SampleStream
 from degan.synthetic import membership, usefulness
 from degan.synthetic.card import DatasetCard, describe_copies
 from degan.synthetic.drawing import StoredGenerator
+from degan.synthetic.options import COMMAND, DrawOptions
 from degan.synthetic.reals import RealImages
 from degan.synthetic.replacer import Replacer
 
@@ -48,34 +49,52 @@ class SampleRequest:
         labels: the classes to draw, round-robin.
         drop_copies: whether near-copies must be replaced; a dataset replaces them whenever it can.
         data: where the training data is; None for the run's own location.
-        interpolate: as in `draw`.
     """
 
     run: Path
     path: Path
     kind: str
-    count: int
     seed: int
     labels: tuple[int, ...]
     drop_copies: bool = False
     data: Data | None = None
-    interpolate: int | None = None
 
 
-def draw(
-    sampler: StoredGenerator, count: int, seed: int, labels: tuple[int, ...], interpolate: int | None, balanced: bool
-) -> SampleStream:
-    """Return `count` samples or, with `interpolate`, as many paths of that many samples each."""
-    if interpolate is None:
-        batches = sampler.batches(count, seed, labels, balanced)
+def draw(sampler: StoredGenerator, options: DrawOptions, label: int | None, balanced: bool = False) -> SampleStream:
+    """Return the samples that the options ask for; with a label, of this class only.
+
+    Raises:
+        UsageError: the latents do not fit the generator, or are too few for an interpolation.
+    """
+    steps = options.interpolate
+    stream = SampleStream(options.draws, sampler.sample_shape, (), sampler.classes, sampler.units, steps)
+    if not options.is_chosen:
+        labels = sampler.drawn if label is None else (label,)
+        if steps is None:
+            return replace(stream, batches=sampler.batches(options.draws, int(options.seed), labels, balanced))
+        paths = sampler.paths(options.draws, steps, int(options.seed), labels)
+        return replace(stream, count=options.draws * steps, batches=paths)
+
+    where = options.name("seeds" if options.seeds else "latents")
+    if options.latents_file:
+        where = options.spelling.format("latents", options.latents_file)
+    if options.seeds:
+        inputs = sampler.inputs_of_seeds(options.seeds, label)
     else:
-        count, batches = count * interpolate, sampler.paths(count, interpolate, seed, labels)
-    return SampleStream(count, sampler.sample_shape, batches, sampler.classes, sampler.units, interpolate)
+        label_option = "--class" if options.spelling == COMMAND else "label="
+        inputs = sampler.inputs_of_latents(options.latents, label, where, label_option)
+
+    count = len(inputs["latents"])
+    if steps is None:
+        return replace(stream, count=count, batches=sampler.renderer.render(inputs), seeds=options.seeds)
+    if count < 2:
+        raise UsageError(f"{where} gives one sample; {options.name('interpolate')} needs at least two")
+    return replace(stream, count=count * steps, batches=sampler.loop(inputs, steps), is_loop=True)
 
 
 @reading_once()
-def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[str]:
-    """Write the samples, and return the results of the checks, one line each.
+def write(sampler: StoredGenerator, stream: SampleStream, request: SampleRequest, note: Note) -> list[str]:
+    """Write the samples of `draw`, and return the results of the checks, one line each.
 
     Args:
         note: called with each warning about the output.
@@ -87,7 +106,6 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
     if request.drop_copies and sampler.settings.has_epsilon:
         raise UsageError("--drop-copies chooses samples by the real images, which voids privacy.epsilon; leave it out")
     is_dataset = request.kind == "dataset"
-    stream = draw(sampler, request.count, request.seed, request.labels, request.interpolate, balanced=is_dataset)
     batches = stream.batches
     if is_dataset:
         samples.check_images(stream)

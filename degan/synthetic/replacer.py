@@ -8,7 +8,9 @@ import torch
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.metrics.copies import CopyCount
+from degan.storage.artifacts.samples import Generated
 from degan.synthetic.drawing import StoredGenerator
+from degan.synthetic.inputs import Inputs
 from degan.utils.seeds import spawn_seed
 
 # A class is given up if less than this fraction of its replacements passes, after at least this many tries.
@@ -38,12 +40,17 @@ class Replacer:
     def replace_copies(self, batches: Iterable[Batch]) -> Iterator[Batch]:
         """Yield the batches with near-copies replaced. Raises UsageError if every class yields only copies."""
         for batch in batches:
-            samples, labels = batch.samples.clone(), batch.labels.clone()
+            assert isinstance(batch, Generated), "the batches are the sampler's"
+            samples = batch.samples.clone()
+            inputs = {name: values.clone() for name, values in batch.inputs.items()}
             for index in self._count.flag(batch).nonzero().flatten().tolist():
-                samples[index], labels[index] = self._replacement(int(labels[index]))
-            yield Batch(samples, labels)
+                samples[index], row = self._replacement(int(batch.labels[index]))
+                # It keeps the id, so that the other samples of this batch can be drawn again as they were.
+                for name in row.keys() - {"batch_ids"}:
+                    inputs[name][index] = row[name]
+            yield Generated(samples, inputs)
 
-    def _replacement(self, label: int) -> tuple[torch.Tensor, int]:
+    def _replacement(self, label: int) -> tuple[torch.Tensor, Inputs]:
         while (sample := next(self._sample_streams[label], None)) is None:
             if len(self.given_up) == len(self._sample_streams):
                 flagged, checked = self._count.flagged.total(), self._count.checked.total()
@@ -52,20 +59,20 @@ class Replacer:
                     "is written; train with more images or regularisation.augment, or use an earlier checkpoint"
                 )
             label = next(self._label_cycle)
-        return sample, label
+        return sample
 
-    def _new_samples(self, label: int) -> Iterator[torch.Tensor]:
-        """Yield samples of a class that pass the check, until the class is given up."""
+    def _new_samples(self, label: int) -> Iterator[tuple[torch.Tensor, Inputs]]:
+        """Yield samples of a class that pass the check, with their inputs, until the class is given up."""
         tried = passed = 0
         while tried < MIN_TRIES or passed >= MIN_PASS_RATE * tried:
             seed = spawn_seed(self._seed, "replacements", label, tried)
-            samples = torch.cat(
-                [batch.samples for batch in self._sampler.batches(_REPLACEMENT_BATCH_SIZE, seed, [label])]
-            )
+            batches = list(self._sampler.batches(_REPLACEMENT_BATCH_SIZE, seed, [label]))
+            samples = torch.cat([batch.samples for batch in batches])
+            inputs = {name: torch.cat([batch.inputs[name] for batch in batches]) for name in batches[0].inputs}
             # Shuffle, because a mixture's samples are ordered by member.
             for index in torch.randperm(_REPLACEMENT_BATCH_SIZE, generator=torch.Generator().manual_seed(seed)):
                 tried += 1
                 if not self._count.flag(Batch(samples[index][None], torch.tensor([label]))):
                     passed += 1
-                    yield samples[index]
+                    yield samples[index], {name: values[index] for name, values in inputs.items()}
         self.given_up.append(label)

@@ -74,6 +74,9 @@ def _describe(saved: Saved) -> Description:
     described = with_output_type(saved.description, saved.network, is_corrected=False)
     if described.kind == "model":
         return described
+    if described.kind == "generator":
+        output_range = (-1.0, 1.0) if len(described.sample_shape) == 3 else msgspec.UNSET
+        described = msgspec.structs.replace(described, latent_distribution="standard_normal", output_range=output_range)
     inputs = (describe_input(name, one, index) for index, (name, one) in enumerate(_trial_inputs(saved).items()))
     return msgspec.structs.replace(described, inputs=tuple(inputs))
 

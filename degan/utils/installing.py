@@ -26,6 +26,7 @@ EXTRAS = {
     "mlflow": ("mlflow>=3.19",),
     "parquet": ("pyarrow>=27.0",),
     "tensorboard": ("tensorboard>=2.22",),
+    "video": ("av>=19.2",),
     "wandb": ("wandb>=0.32",),
 }
 

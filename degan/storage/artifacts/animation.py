@@ -1,6 +1,11 @@
-"""Writes interpolations as an animated GIF or WebP. Each frame is a grid with one sample of each path."""
+"""Writes interpolations as a GIF, WebP or MP4 that repeats without a jump.
 
+A closed path has one sample in each frame. Open paths are shown side by side in a grid, forwards and then backwards.
+"""
+
+import importlib
 import math
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,52 +17,88 @@ from degan.storage.artifacts.image_grids import PLOT_PIXELS, grid, magnification
 from degan.storage.artifacts.samples import MAX_GRID_PIXELS, SampleStream
 from degan.utils.atomic import write_atomically
 
-# The animation loops, and pauses at both ends of the paths.
-FRAME_MS, END_MS = 80, 600
+FRAMES_PER_S = 25
+# Players blur a small video when they enlarge it, and H.264 stores colour at half the resolution.
+_MIN_VIDEO_PIXELS = 256
 
 
 def write_animation(path: Path, samples: SampleStream) -> None:
-    """Write paths of `samples.columns` samples each, in the format of the suffix.
+    """Write paths of `samples.columns` samples each, in the format of the suffix. An MP4 needs PyAV.
 
     Raises:
         UsageError: the animation would be too large, or Pillow lacks the format.
         OSError: the file cannot be written.
     """
-    assert samples.columns is not None, "the samples are paths"
-    frames = samples.columns
-    paths = samples.count // frames
     file_format = path.suffix.removeprefix(".").upper()
+    is_video = file_format == "MP4"
     Image.init()
-    if file_format not in Image.SAVE_ALL:
+    if not is_video and file_format not in Image.SAVE_ALL:
         raise UsageError(f"--out {path}: this build of Pillow cannot write such an animation; use FILE.gif")
-    if frames * _frame_pixels(samples, paths) > MAX_GRID_PIXELS:
+    is_streamed = is_video and samples.is_loop
+    if not is_streamed and samples.count * _sample_pixels(samples) > MAX_GRID_PIXELS:
+        other = "FILE.mp4" if samples.is_loop else "FILE.npz or a folder"
         raise UsageError(
-            f"--interpolate {frames} with --count {paths}: an animation has at most {MAX_GRID_PIXELS:,} pixels in all; "
-            "lower one of them, or use FILE.npz or a folder"
+            f"--interpolate {samples.columns} gives {samples.count:,} samples, and this animation has at most "
+            f"{MAX_GRID_PIXELS:,} pixels in all; draw fewer, or use {other}"
         )
 
-    stacked = np.concatenate([array for array, _ in replace(samples, units=None).arrays])
-    by_frame = stacked.reshape(paths, frames, *stacked.shape[1:]).swapaxes(0, 1)  # (frames, paths, *sample)
-    first, *others = (
-        Image.fromarray(tile_images(one, _columns(paths)) if samples.are_images else grid(one, 1)) for one in by_frame
-    )
-    durations_ms = [END_MS, *[FRAME_MS] * (frames - 2), END_MS]
-
     def write(temporary: Path) -> None:
+        if is_video:
+            _write_video(temporary, _frames(samples))
+            return
+        first, *others = map(Image.fromarray, _frames(samples))
+        frame_ms = 1000 // FRAMES_PER_S
         first.save(
-            temporary, file_format, save_all=True, append_images=others, duration=durations_ms, loop=0, lossless=True
+            temporary, file_format, save_all=True, append_images=others, duration=frame_ms, loop=0, lossless=True
         )
 
     path.parent.mkdir(parents=True, exist_ok=True)
     write_atomically(path, write)
 
 
-def _frame_pixels(samples: SampleStream, paths: int) -> int:
+def _frames(samples: SampleStream) -> Iterator[np.ndarray]:
+    """Yield uint8 (height, width, 3)."""
+
+    def frame(shown: np.ndarray) -> np.ndarray:
+        return tile_images(shown, _columns(len(shown))) if samples.are_images else grid(shown, 1)
+
+    arrays = (array for array, _ in replace(samples, units=None).arrays)
+    if samples.is_loop:
+        yield from (frame(sample[None]) for array in arrays for sample in array)
+        return
+
+    assert samples.columns is not None, "the samples are paths"
+    stacked = np.concatenate(list(arrays))
+    by_frame = stacked.reshape(-1, samples.columns, *stacked.shape[1:]).swapaxes(0, 1)  # (frames, paths, *sample)
+    yield from map(frame, [*by_frame, *by_frame[-2:0:-1]])
+
+
+def _write_video(path: Path, frames: Iterator[np.ndarray]) -> None:
+    """Write H.264 in 4:2:0, which browsers and phones play. It needs even sides, so an odd one repeats its edge."""
+    av = importlib.import_module("av")
+    with av.open(str(path.absolute()), "w", format="mp4", options={"movflags": "+faststart"}) as container:
+        stream = container.add_stream("libx264", rate=FRAMES_PER_S, options={"crf": "16"})
+        stream.cctx.pix_fmt = "yuv420p"
+        # PyAV converts by BT.601. Without this tag, players assume BT.709 for large frames.
+        stream.cctx.colorspace = av.video.reformatter.Colorspace.ITU601
+        for number, frame in enumerate(frames):
+            factor = math.ceil(_MIN_VIDEO_PIXELS / max(frame.shape[:2]))
+            pixels = frame.repeat(factor, axis=0).repeat(factor, axis=1)
+            pixels = np.pad(pixels, [(0, pixels.shape[0] % 2), (0, pixels.shape[1] % 2), (0, 0)], mode="edge")
+            if number == 0:
+                stream.cctx.height, stream.cctx.width = pixels.shape[:2]
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(pixels, format="rgb24")))
+        container.mux(stream.encode())
+
+
+def _sample_pixels(samples: SampleStream) -> float:
+    """One sample's share of a frame."""
     if not samples.are_images:
-        return PLOT_PIXELS**2
+        paths = 1 if samples.is_loop else samples.count // (samples.columns or 1)
+        return PLOT_PIXELS**2 / paths
     _, height, width = samples.shape
     factor = magnification(height, width)
-    return paths * (height * factor + 1) * (width * factor + 1)
+    return (height * factor + 1) * (width * factor + 1)
 
 
 def _columns(paths: int) -> int:

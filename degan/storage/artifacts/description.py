@@ -99,6 +99,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
         inputs: empty for a custom model whose call has not been traced.
         scaling: a description of how values are scaled; "" if the run does not record it.
         units: what a generator's outputs stand for; unset for 8-bit images, and if that is unknown.
+        latent_distribution: that of a generator's latents in training; unset for other models.
+        output_range: the values of black and white in a generator's images; unset for other outputs.
         settings: the part of the experiment that builds the network.
     """
 
@@ -113,6 +115,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     preprocessing: Preprocessing
     scaling: str = ""
     units: Units | msgspec.UnsetType = msgspec.UNSET
+    latent_distribution: Literal["standard_normal"] | msgspec.UnsetType = msgspec.UNSET
+    output_range: tuple[float, float] | msgspec.UnsetType = msgspec.UNSET
     training: TrainingOrigin
     settings: dict[str, Any]
 

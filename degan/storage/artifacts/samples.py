@@ -18,12 +18,13 @@ import shutil
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import IO
+from typing import IO, Self
 
 import numpy as np
+import torch
 from numpy.lib import format as npy
 from PIL import Image
 
@@ -44,6 +45,17 @@ _BLOCK_BYTES = 4096  # A file occupies whole blocks.
 _IMAGE_NAME = re.compile(r"[0-9]{6,}\.(png|tif)")
 
 
+class Generated(Batch):
+    """A batch with the `inputs` from which it can be drawn again: tensors on the CPU, with a row for each sample."""
+
+    inputs: dict[str, torch.Tensor]
+
+    def __new__(cls, samples: torch.Tensor, inputs: dict[str, torch.Tensor]) -> Self:
+        batch = super().__new__(cls, samples, inputs["labels"])
+        batch.inputs = inputs
+        return batch
+
+
 @dataclass(frozen=True)
 class SampleStream:
     """A stream of samples to be written.
@@ -55,6 +67,8 @@ class SampleStream:
         classes: the names of the classes; empty if the generator is not conditional (all labels are then 0).
         units: the units in which images are stored; None for 8 bits.
         columns: the samples in a row of a grid; None for a square grid.
+        is_loop: whether the rows are the legs of one closed path; else each is a path of its own.
+        seeds: each sample's own seed, which names its file; empty if they have none.
     """
 
     count: int
@@ -63,6 +77,8 @@ class SampleStream:
     classes: tuple[str, ...] = ()
     units: Units | None = None
     columns: int | None = None
+    is_loop: bool = False
+    seeds: Sequence[int] = ()
 
     @property
     def are_images(self) -> bool:
@@ -77,16 +93,27 @@ class SampleStream:
     def arrays(self) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """The batches as they are stored: (batch, H, W, C) or float32 (batch, 2), and int64 (batch,)."""
         for samples, labels in self.batches:
-            if self.units is not None:
-                yield self.units.restore(samples.cpu().float().numpy()).transpose(0, 2, 3, 1), labels.numpy()
-            else:
-                yield to_uint8(samples) if self.are_images else samples.cpu().numpy(), labels.numpy()
+            yield self._stored(samples), labels.numpy()
+
+    @property
+    def named_arrays(self) -> Iterator[dict[str, np.ndarray]]:
+        """For each batch, its rows of the arrays of an .npz file."""
+        for batch in self.batches:
+            columns = batch.inputs if isinstance(batch, Generated) else {"labels": batch.labels}
+            arrays = {name: values.numpy() for name, values in columns.items() if self.classes or name != "labels"}
+            yield {self.name: self._stored(batch.samples)} | arrays
+
+    def _stored(self, samples: torch.Tensor) -> np.ndarray:
+        if self.units is not None:
+            return self.units.restore(samples.cpu().float().numpy()).transpose(0, 2, 3, 1)
+        return to_uint8(samples) if self.are_images else samples.cpu().numpy()
 
     @property
     def metadata(self) -> dict[str, np.ndarray]:
-        """The arrays of an .npz file that describe all samples."""
+        """The arrays of an .npz file that are known before any sample is drawn."""
         names = {"class_names": np.array(self.classes, dtype=np.str_)} if self.classes else {}
-        return names | ({WINDOW_KEY: np.array(self.units.window, np.float64)} if self.units else {})
+        seeds = {"seeds": np.array(self.seeds, np.int64)} if self.seeds else {}
+        return names | seeds | ({WINDOW_KEY: np.array(self.units.window, np.float64)} if self.units else {})
 
     @property
     def suffix(self) -> str:
@@ -98,7 +125,9 @@ class SampleStream:
         return safe_folder_names(self.classes) or [SINGLE_CLASS]
 
     def file_name(self, number: int) -> str:
-        """The name of a sample's image file; the names sort as the numbers do."""
+        """The name of a sample's image file; the names sort as the numbers do. A sample with a seed is named by it."""
+        if self.seeds:
+            return f"{self.seeds[number]:06d}{self.suffix}"
         return f"{number:0{max(6, len(str(self.count - 1)))}d}{self.suffix}"
 
 
@@ -116,7 +145,7 @@ def write_grid(path: Path, samples: SampleStream) -> None:
         tiles = MAX_GRID_PIXELS // ((height * factor + 1) * (width * factor + 1))
         max_count = tiles if samples.columns else _max_grid_samples(tiles)
     if samples.count > max_count:
-        asked = f"--interpolate, {samples.count} samples in all" if samples.columns else f"--count {samples.count}"
+        asked = f"--interpolate, {samples.count} samples in all" if samples.columns else f"{samples.count} samples"
         raise UsageError(f"{asked}: one grid shows at most {max_count}; use FILE.npz or a folder for more")
     path.parent.mkdir(parents=True, exist_ok=True)
     stacked = np.concatenate([array for array, _ in replace(samples, units=None).arrays])
@@ -126,12 +155,12 @@ def write_grid(path: Path, samples: SampleStream) -> None:
 
 def as_arrays(samples: SampleStream) -> dict[str, np.ndarray]:
     """Return the arrays of `write_array` in memory."""
-    values, labels = map(np.concatenate, zip(*samples.arrays, strict=True))
-    return {samples.name: values} | ({"labels": labels} if samples.classes else {}) | samples.metadata
+    batches = list(samples.named_arrays)
+    return {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]} | samples.metadata
 
 
 def write_array(path: Path, samples: SampleStream) -> None:
-    """Write one array in the format of `numpy.savez_compressed`, with its `labels` and `SampleStream.metadata`.
+    """Write the `named_arrays` and `metadata` of the samples, in the format of `numpy.savez_compressed`.
 
     Raises:
         UsageError: the disk is too small.
@@ -140,24 +169,28 @@ def write_array(path: Path, samples: SampleStream) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
 
     def write(temporary: Path) -> None:
-        # A zip archive is written one member at a time, so the labels are buffered in a file.
-        with (
-            zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as archive,
-            tempfile.TemporaryFile(dir=path.parent) as label_buffer,
-        ):
+        # A zip archive is written one member at a time, so all arrays but the samples are buffered in files.
+        with zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as archive, contextlib.ExitStack() as stack:
+            buffers: dict[str, IO[bytes]] = {}
             with archive.open(f"{samples.name}.npy", "w", force_zip64=True) as member:
-                for index, (array, labels) in enumerate(samples.arrays):
+                for index, arrays in enumerate(samples.named_arrays):
+                    array = arrays.pop(samples.name)
                     if index == 0:
                         _write_header(member, array, samples.count)
-                        _write_header(label_buffer, labels, samples.count)
-                        _check_disk(path, len(zlib.compress(array.tobytes())) * samples.count // len(array))
+                        for name, values in arrays.items():
+                            buffers[name] = stack.enter_context(tempfile.TemporaryFile(dir=path.parent))
+                            _write_header(buffers[name], values, samples.count)
+                        buffered_bytes = sum(values.nbytes for values in arrays.values())
+                        batch_bytes = len(zlib.compress(array.tobytes())) + 2 * buffered_bytes
+                        _check_disk(path, batch_bytes * samples.count // len(array))
                     member.write(array.tobytes())
-                    label_buffer.write(labels.tobytes())
+                    for name, values in arrays.items():
+                        buffers[name].write(values.tobytes())
 
-            if samples.classes:
-                label_buffer.seek(0)
-                with archive.open("labels.npy", "w", force_zip64=True) as member:
-                    shutil.copyfileobj(label_buffer, member)
+            for name, buffer in buffers.items():
+                buffer.seek(0)
+                with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
+                    shutil.copyfileobj(buffer, member)
             for name, array in samples.metadata.items():
                 with archive.open(f"{name}.npy", "w") as member:
                     npy.write_array(member, array, allow_pickle=False)

@@ -84,7 +84,7 @@ def test_generate_an_array(run, call, tmp_path):
     arrays = {}
     for name in "abcd":
         with np.load(tmp_path / f"{name}.npz") as file:
-            assert list(file) == ["images"]
+            assert list(file) == ["images", "latents", "batch_ids"]
             arrays[name] = file["images"]
     assert arrays["a"].shape == (300, 16, 16, 1) and arrays["a"].dtype == np.uint8
     assert (arrays["a"] == arrays["b"]).all(), "the same seed"
@@ -105,7 +105,7 @@ def test_generate_a_folder(run, call, tmp_path):
 def test_generate_points(points, call, tmp_path):
     assert call(generate, points, "--count", 7, "--out", tmp_path / "p.npz")[0] == 0
     with np.load(tmp_path / "p.npz") as file:
-        assert list(file) == ["points"]
+        assert list(file) == ["points", "latents", "batch_ids"]
         assert file["points"].shape == (7, 2) and file["points"].dtype == np.float32
     assert call(generate, points, "--count", 7, "--out", tmp_path / "p.png")[0] == 0
     assert "points are not images" in refused(call(generate, points, "--out", tmp_path / "folder"))

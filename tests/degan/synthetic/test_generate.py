@@ -5,6 +5,7 @@ import json
 import re
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -206,6 +207,16 @@ def test_a_stored_mixture_has_labels(call, tmp_path):
     assert np.array_equal(arrays["images"], to_uint8(torch.cat([network(latents) for network, latents in passes])))
 
 
+@pytest.mark.slow
+def test_replaced_copies_have_their_own_latents(run, call, memorise, tmp_path):
+    memorise(0.5, 0.5, 0.5)
+    call(run, "--count", 30, "--out", tmp_path / "plain.npz")
+    call(run, "--count", 30, "--drop-copies", "--out", tmp_path / "kept.npz")
+    call(run, "--latents", tmp_path / "kept.npz", "--out", tmp_path / "again.npz")
+    plain, kept, again = (arrays_of(tmp_path / f"{name}.npz")["images"] for name in ("plain", "kept", "again"))
+    assert np.array_equal(kept, again) and not np.array_equal(kept, plain)
+
+
 # --- the dataset --------------------------------------------------------------------------------------
 
 
@@ -348,10 +359,10 @@ def test_a_class_that_is_drawn_well_does_not_pass_for_membership():
         some = noise(faint, seed, (1, 4, 4))
         return joined(some._replace(samples=0.1 * some.samples), noise(strong, seed + 1, (1, 4, 4), label=1))
 
-    def passes(count, random):
-        yield (lambda latents, labels: 0.1 * noise(count, 9, (1, 4, 4)).samples), torch.empty(count, 0)
+    def batches(count, seed, labels):
+        yield Batch(0.1 * noise(count, 9, (1, 4, 4)).samples, torch.arange(count) % 2)
 
-    sampler = StoredGenerator(None, "", 0, (1, 4, 4), ("faint", "strong"), (0, 1), None, passes)
+    sampler = SimpleNamespace(batches=batches, drawn=(0, 1), device=torch.device("cpu"))
     result = membership.measure(sampler, RealImages(images(200, 30, 0), images(30, 200, 2), 0, True), seed=0)
     assert result.pairs == 60 and result.low < 0.5 < result.high and not result.is_detected
     assert membership.measure(sampler, RealImages(images(200, 0, 0), images(9, 200, 2), 0, True), seed=0) is None

@@ -46,18 +46,15 @@ def test_truncation_scales_the_latents(run, psi, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_path_leads_from_a_plain_sample_to_another_of_its_class(run, tmp_path, monkeypatch):
+def test_a_path_leads_from_a_plain_sample_to_another_of_its_class(run, tmp_path):
     assert generate.main([str(run.folder), "--count=2", "--interpolate=5", f"--out={tmp_path}/a.png"]) == 0
     assert imagecodecs.imread(tmp_path / "a.png").shape == (2 * 57 - 1, 5 * 57 - 1, 3)
     assert run.generate(interpolate=2, label="7")["labels"].tolist() == [7] * 16
 
-    seen = []
-    original = Saved.generate
-    monkeypatch.setattr(Saved, "generate", lambda self, z, labels: seen.append(z) or original(self, z, labels))
-    run.generate(3, truncation=0.5)
-    starts = seen.pop()
+    starts = torch.tensor(run.generate(3, truncation=0.5)["latents"])
     arrays = run.generate(3, truncation=0.5, interpolate=300)
-    paths = torch.cat(seen).view(3, 300, LATENT)
+    paths = torch.tensor(arrays["latents"]).view(3, 300, LATENT)
+    assert np.array_equal(arrays["images"], run.generate(latents=arrays)["images"])
     assert arrays["labels"].tolist() == [0] * 300 + [1] * 300 + [2] * 300 and len(arrays["images"]) == 900
     assert torch.equal(paths[:, 0], starts) and not torch.equal(paths[0, -1], paths[1, -1])
     for path in paths:
@@ -80,12 +77,25 @@ class Constant(nn.Module):
         return torch.full((len(latents), 2), self.value)
 
 
-def test_a_path_stays_with_one_member_of_a_mixture():
+def mixture_of_constants() -> StoredGenerator:
     mixture = ClassMixture([Constant(0.0), Constant(1.0)], [0.5, 0.5], LATENT, 0)
     settings = Saved.load(FOLDERS / "local", 0).settings
     settings = type(settings)(name="m", data=settings.data, model=type(settings.model)(latent=LATENT))
     mixture.register_parameter("anchor", nn.Parameter(torch.zeros(1)))
-    sampler = StoredGenerator.of(Saved(settings, 0, 1, mixture, (2,), 1), Path(), "cpu")
+    return StoredGenerator.of(Saved(settings, 0, 1, mixture, (2,), 1), Path(), "cpu")
+
+
+def test_a_loop_fades_between_the_members_of_a_mixture():
+    sampler = mixture_of_constants()
+    keys = sampler.inputs_of_seeds(range(8), None)
+    ends = torch.cat([batch.samples[:, 0] for batch in sampler.renderer.render(keys)])
+    values = torch.cat([batch.samples[:, 0] for batch in sampler.loop(keys, 4)])
+    assert len(ends.unique()) == 2
+    assert np.allclose(values, np.interp(np.arange(32) / 4, range(8), ends, period=8))
+
+
+def test_a_path_stays_with_one_member_of_a_mixture():
+    sampler = mixture_of_constants()
     members = torch.stack([batch.samples[:, 0] for batch in sampler.paths(12, 9, 0, [0])])
     plain = torch.cat([batch.samples[:, :1] for batch in sampler.batches(12, 0, [0])])
     assert (members == plain).all() and len(plain.unique()) == 2

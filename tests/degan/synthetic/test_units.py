@@ -139,7 +139,8 @@ def test_a_custom_dataset_has_units(images, data, dtype, window, tmp_path, monke
 def test_8_bit_images_in_any_type_stay_bytes(images, data, tmp_path, caplog):
     write(tmp_path / "data", "npz", images)
     arrays = train(tmp_path, data).generate(2)
-    assert list(arrays) == ["images"] and arrays["images"].dtype == np.uint8 and "8 bits," not in caplog.text
+    assert list(arrays) == ["images", "latents", "batch_ids"]
+    assert arrays["images"].dtype == np.uint8 and "8 bits," not in caplog.text
 
 
 def test_files_with_several_windows_give_bytes_and_say_why(tmp_path, capsys):

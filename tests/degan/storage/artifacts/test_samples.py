@@ -213,7 +213,7 @@ def test_a_disk_that_is_too_small_is_one_line_at_once(tmp_path, monkeypatch, nam
 
 @pytest.mark.parametrize(("shape", "most"), [(SHAPE, 165 * 166), ((3, 64, 64), 145 * 146), ((2,), 1_000_000)])
 def test_a_grid_has_no_more_samples_than_a_viewer_opens(tmp_path, shape, most):
-    with pytest.raises(UsageError, match=f"--count {most + 1}: .* {most};.*FILE.npz"):
+    with pytest.raises(UsageError, match=f"{most + 1} samples: .* {most};.*FILE.npz"):
         write_grid(tmp_path / "x.png", SampleStream(most + 1, shape, iter(())))
     assert content(tmp_path) == {} and samples.MAX_GRID_PIXELS == Image.MAX_IMAGE_PIXELS
 
@@ -248,7 +248,7 @@ def test_a_path_of_no_known_output_is_refused_before_anything_is_read(tmp_path, 
         return
     assert code == 2 and line.count("\n") == 1
     assert line.startswith(
-        f"degan generate: --out {out}: expected FILE.png for one grid, FILE.npz for one array, FILE.gif "
+        f"degan generate: --out {out}: expected FILE.png for one grid, FILE.npz for one array, FILE.gif, "
     )
 
 

@@ -108,7 +108,7 @@ def test_going_back_sets_aside_later_snapshots_and_a_resume_keeps_its_limit(whol
 
 @pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["gif", "webp"])
-def test_an_animation_has_a_frame_for_each_point_of_the_paths(run, tmp_path, suffix):
+def test_an_animation_has_a_frame_for_each_point_of_the_paths_there_and_back(run, tmp_path, suffix):
     out = tmp_path / f"paths.{suffix}"
     assert call(generate, run, "--out", out) == call(generate, run, "--interpolate", 10**6, "--out", out) == 2
     assert call(generate, run, "--interpolate", 5, "--count", 2, "--step", 6, "--out", out) == 0
@@ -117,5 +117,6 @@ def test_an_animation_has_a_frame_for_each_point_of_the_paths(run, tmp_path, suf
     with Image.open(out) as animation:
         assert animation.format == suffix.upper()
         frames = np.stack([frame.convert("L") for frame in ImageSequence.Iterator(animation)])
+    paths = paths[:, [0, 1, 2, 3, 4, 3, 2, 1]]
     # A tile is magnified seven times, and a line lies between two tiles.
     assert np.array_equal(frames[:, ::7, :56:7], paths[0]) and np.array_equal(frames[:, ::7, 57::7], paths[1])
