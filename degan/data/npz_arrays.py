@@ -31,6 +31,8 @@ _KINDS = dict.fromkeys(("images", "image", "imgs", "x", "data"), "images") | dic
 )
 # The columns that are used as patient IDs without a setting.
 _PATIENTS = ("patientid", "patient")
+# What `degan generate` stores beside its images, to draw them again.
+_GENERATOR_INPUTS = "latents", "seeds", "members", "batch_ids", "blends", "next_labels", "next_members"
 # The key of `ArchiveSamples.origins` among a split's arrays; no array of a file has it.
 _ORIGINS = "\0"
 
@@ -213,6 +215,8 @@ def _group_arrays(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Par
                 parts[part_role][_ORIGINS] = np.array(origins_of(key, len(np.atleast_1d(array))), object)
         elif key == "class_names":
             names = _to_strings(archive[key].ravel()) if has_labels else []
+        elif key in _GENERATOR_INPUTS and {"images", "latents"} <= set(keys):
+            continue
         elif key != WINDOW_KEY or "images" not in keys or archive[key].shape != (2,):
             others[key] = name, part_role
 

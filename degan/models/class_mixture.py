@@ -36,9 +36,7 @@ class ClassMixture(nn.Module):
     def forward(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         if self.classes and labels is None:
             labels = cyclic_labels(len(latents), self.classes, latents.device)
-        bounds = (self.shares[:1] if labels is None else self.shares[labels]).cumsum(dim=1)
-        uniform = (latents[:, :1] * SELECTOR_SCALE).remainder(1.0)
-        chosen = (bounds[:, :-1] <= uniform * bounds[:, -1:]).sum(dim=1)
+        chosen = self.choose(latents, labels)
 
         if torch.jit.is_tracing() or torch.compiler.is_compiling():  # type: ignore[attr-defined, no-untyped-call]
             # An exported graph has no shapes that depend on values, so every member generates every sample.
@@ -52,13 +50,11 @@ class ClassMixture(nn.Module):
         ]
         return torch.cat(parts)[torch.cat(rows).argsort()]
 
-
-def with_member_of(anchor: torch.Tensor, latents: torch.Tensor) -> torch.Tensor:
-    """Move latents (batch, latent) by less than 1 / SELECTOR_SCALE, so that all select the member of one latent."""
-    # Eight binary digits, which float32 holds exactly beside the integer part.
-    selector = ((anchor[0] * SELECTOR_SCALE).remainder(1.0) * 256).floor() / 256
-    first = ((latents[:, :1] * SELECTOR_SCALE).floor() + selector) / SELECTOR_SCALE
-    return torch.cat([first, latents[:, 1:]], dim=1)
+    def choose(self, latents: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
+        """The index of the member that each latent selects: int64 (batch,)."""
+        bounds = (self.shares[:1] if labels is None else self.shares[labels]).cumsum(dim=1)
+        uniform = (latents[:, :1] * SELECTOR_SCALE).remainder(1.0)
+        return (bounds[:, :-1] <= uniform * bounds[:, -1:]).sum(dim=1)
 
 
 def prepare_for_sampling(generator: nn.Module, latent: int) -> nn.Module:
