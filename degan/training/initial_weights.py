@@ -1,7 +1,8 @@
 """`init_from`: a new run starts with the weights of an earlier one, and with a new optimiser.
 
 All workers take the shared tensors from one checkpoint, so they start identically. Local tensors come from the earlier
-worker of the same number. A tensor whose shape differs keeps its new random values.
+worker of the same number. A smaller generator grows to fit (`degan.training.growth`). Any other tensor whose shape
+differs keeps its new random values.
 
 Classes are matched by name: each keeps its weights whatever its earlier label was, and a new class starts with random
 ones. Weights that `model.class_gain` scales are converted to this run's gain, so that the samples stay the same.
@@ -26,7 +27,8 @@ from degan.settings.schema.data import RunData
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.initial_weights import copy_in, frozen_files, has_checkpoint, locate
-from degan.training import class_digest
+from degan.storage.runs.snapshots import FOLDER as SNAPSHOTS
+from degan.training import class_digest, growth
 from degan.training.class_weights import class_axes, earlier_labels, remap_classes
 from degan.training.keep_local import local_tensors
 from degan.training.learner import GradientLearner
@@ -74,7 +76,7 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
             raise UsageError(
                 f"init_from: {file} holds different networks: {len(unfit)} of the {len(wanted)} parameters of the "
                 f"{network} are missing or have another shape ({unfit[0]}); use that run's model, with its width and "
-                "image size"
+                "image size, or grow a GAN by degan new --from"
             )
         module.load_state_dict(compatible, strict=False)
         if unfit and all(tensor is None for tensor in loaded.values()):
@@ -129,7 +131,14 @@ def _read_matching_classes(
 ) -> tuple[State, str]:
     """Read a file's tensors, matched to these class names; also returns a log clause. Raises UsageError."""
     first = next(iter(learner.trained_modules))
-    saved = _with_own_gain(_read(file, first), learner, file)
+    saved = _read(file, first)
+    if file.parent.name == SNAPSHOTS and has_checkpoint(file.parent.parent):
+        # The classes and their gain are those of the worker's checkpoints.
+        file = locate(file.parent.parent)
+    saved = _with_own_gain(saved, learner, file)
+    for network in learner.modules.keys() & {GENERATOR, AVERAGE}:
+        saved = growth.grown(saved, learner.modules[network], f"{network}.")
+
     old_names = named_classes.from_weights(file) or class_digest.recover(class_digest.from_weights(file), names)
     if not names or not (settings.classifier or settings.conditional) or tuple(names) == old_names:
         return saved, ""
@@ -218,7 +227,7 @@ def digest(learner: GradientLearner) -> str:
 
 
 def _read(file: Path, first: str) -> State:
-    """Read a file's tensors as NETWORK.TENSOR; an exported network is assigned to `first`. Raises UsageError."""
+    """Read a file's tensors as NETWORK.TENSOR; an export or a snapshot is assigned to `first`. Raises UsageError."""
     try:
         tensors = load_file(file)
         for frozen in frozen_files(file):
@@ -230,4 +239,8 @@ def _read(file: Path, first: str) -> State:
     if not all(tensor.isfinite().all() for tensor in tensors.values() if tensor.is_floating_point()):
         raise UsageError(f"init_from: {file} has values that are not finite; name an earlier checkpoint of that run")
     has_networks = any(name.startswith(f"{first}.") for name in tensors)
-    return tensors if has_networks else {f"{first}.{name}": tensor for name, tensor in tensors.items()}
+    if has_networks:
+        return tensors
+    if first == GENERATOR and all(name.startswith(f"{AVERAGE}.") for name in tensors):
+        return {first + name.removeprefix(AVERAGE): tensor for name, tensor in tensors.items()}
+    return {f"{first}.{name}": tensor for name, tensor in tensors.items()}
