@@ -71,6 +71,13 @@ class Arguments(NamedTuple):
     minutes: float | None
     is_algorithm: bool
     earlier: str | None = None
+    step: int | None = None
+    best: bool = False
+
+    @property
+    def for_source(self) -> dict[str, bool]:
+        """Whether each option that chooses a model of `--from` is given."""
+        return {"--step": self.step is not None, "--best": self.best}
 
     @property
     def for_links(self) -> dict[str, bool]:
@@ -140,7 +147,11 @@ def _options_of(arguments: Arguments) -> Options:
     if arguments.kind and not (is_gan and data in ("folder", *KINDS)):
         raise UsageError("--kind: chooses a GAN's recipe for images, without --classify or --epsilon; leave it out")
     source = {"name": data} | ({} if arguments.root is None else {"root": arguments.root})
-    earlier = None if arguments.earlier is None else new_from.read(arguments.earlier)
+    earlier = None
+    if arguments.earlier is None:
+        _refuse_given(arguments.for_source, "there is no --from")
+    else:
+        earlier = new_from.read(arguments.earlier, arguments.step, arguments.best)
     if earlier is not None and is_default and arguments.root is None:
         if earlier.data is None:
             raise UsageError(f"--from {earlier.path}: an export does not name its data; add --root DIR")
@@ -301,6 +312,7 @@ def _experiment_options(arguments: Arguments) -> dict[str, bool]:
         "--classify": arguments.classify,
         "--kind": bool(arguments.kind),
         "--from": arguments.earlier is not None,
+        **arguments.for_source,
         "--size": bool(arguments.size),
         "--device": bool(arguments.device),
     }

@@ -1,4 +1,4 @@
-"""`degan new --from RUN`: the options of a plan that fine-tunes an earlier GAN, and so must keep its networks."""
+"""`degan new --from RUN`: the options of a plan that starts from an earlier GAN, and keeps or grows its networks."""
 
 import json
 from pathlib import Path
@@ -16,12 +16,19 @@ from degan.settings.dotted import Values
 from degan.settings.loading import FILE
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.data import FILE_SETTINGS, Data
+from degan.settings.schema.experiment import Kind
+from degan.settings.schema.models import Dcgan, Projected
+from degan.storage.runs import choice, ranking
 from degan.storage.runs.class_gain import DESCRIPTION
-from degan.storage.runs.initial_weights import locate
+from degan.storage.runs.initial_weights import has_checkpoint, locate
 from degan.storage.runs.lines import read_object
+from degan.storage.runs.model_steps import homes_of, steps_in
+from degan.storage.runs.snapshots import FOLDER as SNAPSHOTS
+from degan.storage.runs.snapshots import snapshots_of
 
-# These change how the networks train, and not which weights fit.
-_FREE = ("class_gain", "class_gain_fades_after")
+# These can grow, or change only how the networks train.
+_FREE = ("image_size", "width", "class_gain", "class_gain_fades_after")
+_LISTED_STEPS = 20
 # What says which images a run reads.
 _DATA_KEYS = (
     *("root", "download", "classes", "channels", "window", "plane", "extra_images", "label_map", "train_on_all"),
@@ -39,11 +46,15 @@ class EarlierRun(NamedTuple):
     data: dict[str, Any] | None
 
 
-def read(path: str) -> EarlierRun:
-    """Read a run folder, one of its checkpoints, or an export. Raises UsageError."""
+def read(path: str, step: int | None = None, is_best: bool = False) -> EarlierRun:
+    """Read a run folder, one of its checkpoints or snapshots, or an export. Raises UsageError."""
     if not Path(path).expanduser().exists():
         raise UsageError(f"--from {path}: there is no such folder or file; name a run folder, or an export")
+    if is_best or step is not None:
+        path = str(_chosen_model(Path(path).expanduser(), step))
     file = locate(path)
+    if file.parent.name == SNAPSHOTS and has_checkpoint(file.parent.parent):
+        file = locate(file.parent.parent)
     try:
         with safe_open(file, "numpy") as weights:
             description = json.loads((weights.metadata() or {}).get(DESCRIPTION, "null"))
@@ -65,36 +76,98 @@ def read(path: str) -> EarlierRun:
     return EarlierRun(path, settings, next(iter(shape), None), data)
 
 
+def _chosen_model(run: Path, step: int | None) -> Path:
+    """The checkpoint or else the snapshot of a step; for None, of the best round. Raises UsageError."""
+    option = "--best" if step is None else f"--step {step}"
+    homes = [home for _, home in homes_of(run)] if run.is_dir() else []
+    if not homes:
+        raise UsageError(f"{option}: {run} is not a run folder; name one by --from, or leave the option out")
+    if step is None:
+        step = _best_step(homes)
+    if step is None:
+        raise UsageError(f"--best: {run} has not evaluated a model; leave it out")
+
+    checkpoints = [ranking.checkpoints_in(home / ranking.CHECKPOINTS) for home in homes]
+    for models in (*checkpoints, *map(snapshots_of, homes)):
+        if step in models:
+            return models[step]
+    nearest = sorted(sorted(steps_in(run), key=lambda other: abs(other - step))[:_LISTED_STEPS])
+    listed = ", ".join(map(str, nearest))
+    raise UsageError(f"{option}: {run} has no model of step {step}; the nearest for --step are {listed or 'none'}")
+
+
+def _best_step(homes: list[Path]) -> int | None:
+    """As `degan generate --best`: that of a worker which has kept its checkpoint."""
+    saved = [ranking.values_in(home / ranking.CHECKPOINTS) for home in homes]
+    chosen = [(step, values) for values in saved if (step := ranking.best_round(values)) is not None]
+    # The evaluator may have changed, so the workers may name different rounds.
+    chosen.sort(key=lambda one: (one[0] not in one[1], choice.from_checkpoint(one[1].get(one[0], {})).loss))
+    return chosen[0][0] if chosen else None
+
+
 def with_networks(options: Options, earlier: EarlierRun) -> Options:
-    """The options with the earlier run's kind, size and networks. Raises UsageError: an option contradicts them."""
+    """The options with the earlier run's kind and networks, which the plan may widen. Raises UsageError."""
     where = f"--from {earlier.path}"
     model = earlier.settings.model
     kinds = {name: kind for kind, name in recipes.MODELS.items()}
     if options.classify or options.epsilon is not None:
         raise UsageError(f"{where}: continues a GAN, without --classify or --epsilon; leave them out")
-    if model is None or kind_of(model) not in kinds:
+    if not isinstance(model, Dcgan | Projected):
         raise UsageError(
             f"{where}: degan new plans only the GANs {' and '.join(kinds)}; set init_from in a copy of that run's "
             f"{FILE} instead"
         )
 
     kind = kinds[kind_of(model)]
-    for option, given, needed in (("--kind", options.kind, kind), ("--size", options.size, model.image_size)):
-        if given not in (None, needed):
-            raise UsageError(f"{option} {given}: the networks of {earlier.path} need {needed}; leave it out")
+    if options.kind not in (None, kind):
+        raise UsageError(f"--kind {options.kind}: the networks of {earlier.path} need {kind}; leave it out")
+    size = options.size or model.image_size
+    if size < model.image_size:
+        raise UsageError(
+            f"--size {size}: {earlier.path} has {model.image_size} pixels, and cannot shrink; leave it out"
+        )
+
+    fixed: Values = {"init_from": earlier.path}
+    if options.data == earlier.data and not earlier.settings.conditional:
+        fixed["conditional"] = False
     data = options.data
     if options.is_folder and earlier.channels == 3:
         # Else grey images would get another last layer.
         data = {"channels": 3} | data
-    options = msgspec.structs.replace(options, kind=kind, size=model.image_size, data=data)
+    if earlier.settings.data.flip:
+        data = {"flip": True} | data
+    options = msgspec.structs.replace(options, kind=kind, size=size, width=model.width, data=data)
 
+    fixed |= _kept_networks(options, kind, earlier.settings, model)
+    if size > model.image_size:
+        fixed |= _larger_networks(model, size)
+    return msgspec.structs.replace(options, fixed=fixed)
+
+
+def _kept_networks(options: Options, kind: Kind, earlier: Experiment, model: Dcgan | Projected) -> Values:
+    """The settings in which the earlier networks differ from the recipe's."""
     planned = degan.settings.build(template.blocks_for(options, 1, kind), is_start=False)
-    fixed: Values = {"init_from": earlier.path}
+    values: Values = {}
     for key, value in msgspec.structs.asdict(model).items():
         # At the large sizes the plan would choose the stages, and the recipe other values with them.
-        follows_stages = model.image_size in recipes.ONE_STAGE and key in ("two_stages", "scales", "min_width")
-        if key not in _FREE and (key == "width" or follows_stages or value != getattr(planned.model, key)):
-            fixed[f"model.{key}"] = value
-    if planned.regularisation.spectral_norm != earlier.settings.regularisation.spectral_norm:
-        fixed["regularisation.spectral_norm"] = earlier.settings.regularisation.spectral_norm
-    return msgspec.structs.replace(options, fixed=fixed)
+        follows_stages = options.size in recipes.ONE_STAGE and key in ("two_stages", "scales", "min_width")
+        if key not in _FREE and (follows_stages or value != getattr(planned.model, key)):
+            values[f"model.{key}"] = msgspec.to_builtins(value)
+    if planned.regularisation.spectral_norm != earlier.regularisation.spectral_norm:
+        values["regularisation.spectral_norm"] = earlier.regularisation.spectral_norm
+    if earlier.conditional and not earlier.regularisation.reconstruction:
+        # That loss gives a conditional generator other layers.
+        values["regularisation.reconstruction"] = 0
+    return values
+
+
+def _larger_networks(model: Dcgan | Projected, size: int) -> Values:
+    """A generator keeps its number of stages, because two have another normalisation."""
+    if isinstance(model, Projected) and model.two_stages:
+        return {}
+    values: Values = {"model.grown_from": [*model.grown_from, model.image_size]}
+    if isinstance(model, Projected):
+        earlier = {"model.scales": model.scales, "model.min_width": model.min_width}
+        for key, value in recipes.ONE_STAGE.get(size, {}).items():
+            values[key] = max(value, earlier.get(key, value))
+    return values

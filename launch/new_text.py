@@ -53,6 +53,7 @@ COMMENTS = {
     "recipe_minutes": "the clock ends the run, unless you give run.steps, run.minutes or run.epochs",
     "recipe_steps": "the length where the clock cannot end the run",
     "init_from": "the run whose weights this one continues",
+    "grown_from": "the smaller sizes whose output layers the generator keeps",
     "train_on_all": "hold out no image for testing or validation",
     "flip": "also train on mirrored images; wrong for text and for many scans",
     "num_workers": "processes of each worker that read images ahead",

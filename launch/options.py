@@ -98,8 +98,11 @@ def new(parser: ArgumentParser) -> None:
         "--size", type=int, choices=(32, 64, 128, 256), help="the side of a GAN's images; default: by images and time"
     )
     parser.add_argument(
-        "--from", dest="earlier", metavar="RUN", help="fine-tune this run's GAN, with its size and width"
+        "--from", dest="earlier", metavar="RUN", help="start from this run's GAN; it grows with --size and --minutes"
     )
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument("--step", type=int, metavar="N", help="with --from: the model of this step")
+    source.add_argument("--best", action="store_true", help="with --from: the model of the best round")
     parser.add_argument("--device", metavar="NAME", help="cpu, cuda, or mps on a Mac; default: cuda if there is one")
     parser.add_argument("--classify", action="store_true", help="write a pretrained classifier instead of a GAN")
     parser.add_argument(

@@ -20,6 +20,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         data: the given settings of the data, with its name.
         hosts: the Redis URL of each worker; empty for workers on this machine.
+        width: the least width of the generator, which `--from` has trained.
         fixed: the settings that `--from` dictates, by dotted key.
     """
 
@@ -34,6 +35,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     kind: Kind | None = None
     size: int | None = None
     device: str | None = None
+    width: int | None = None
     fixed: dict[str, Any] = {}
 
     @property

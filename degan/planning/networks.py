@@ -12,6 +12,7 @@ from degan.planning.length import MIN_TRAINING_SHARE
 from degan.planning.template import SHARED_EXCHANGES, SIZES
 from degan.settings import recipes
 from degan.settings.dotted import MISSING, Values
+from degan.settings.network_sizes import MAX_ENLARGEMENT, MIN_STEPS, MIN_STEPS_FOR_WIDTH, at_image_size
 from degan.settings.schema.data import Iid
 from degan.settings.schema.experiment import Kind
 from degan.settings.schema.models import DINOV2
@@ -23,18 +24,7 @@ BATCH, SMALL_BATCH = 16, 4
 # The steps that a run must keep for its batch to double, up to each size. A larger batch takes less time an image.
 MIN_STEPS_WITH_BATCH = {BATCH: 900, 32: 20_000}
 MAX_TOTAL_BATCH = 128
-# The steps that one worker needs for an image size. Workers that share a generator need fewer, by about the square
-# root of their number. Photos get 128 pixels only if the time also allows a width of 32: before that, samples of 64
-# pixels are nearer to the large images even when they are merely enlarged.
-MIN_STEPS: dict[Kind, dict[int, int]] = {"drawings": {64: 10_000}, "photos": {64: 1000, 128: 7500, 256: 30_000}}
-# Images of 60 pixels may train at 64.
-MAX_ENLARGEMENT = 1.1
-# A wider generator learns more in a step, but its step takes longer. Each width needs the time in which one worker
-# would take so many steps with the previous one, and must itself reach half of them. Workers need fewer, as above.
 WIDTH = 16
-MIN_STEPS_FOR_WIDTH: dict[Kind, dict[int, int]] = {"drawings": {32: 125_000}, "photos": {32: 2500, 64: 60_000}}
-# Width 32 and batches of 16 were measured at 64 pixels. Large images need so many times the steps.
-LARGE_IMAGE_FACTOR = 3
 # With fewer images the discriminator memorises them at once, and after more epochs the generator may.
 FEW_IMAGES, TOO_MANY_EPOCHS = 1000, 2000
 MIN_IMAGES_PER_CLASS = 5
@@ -49,7 +39,8 @@ GENERATOR_LR = "optimiser.generator_lr"
 def fit(draft: Draft, kind: Kind) -> Draft:
     """The draft with the recipe's networks and metrics. Without data it gets those of a short run."""
     draft = _with_metrics(_with_classes(draft), kind)
-    draft = _at_size(draft.set({"model.width": WIDTH}), kind, draft.options.size or SIZES[kind][0])
+    draft = draft.set({"model.width": draft.options.width or WIDTH})
+    draft = _at_size(draft, kind, draft.options.size or SIZES[kind][0])
     if draft.found is None:
         return draft
 
@@ -151,7 +142,9 @@ def _largest_size(draft: Draft, kind: Kind) -> Draft:
 
 def _largest_width(draft: Draft, kind: Kind) -> Draft:
     for width, steps in MIN_STEPS_FOR_WIDTH[kind].items():
-        needed = _at_image_size(draft, steps) / math.sqrt(_sharers(draft))
+        if width <= draft.blocks["model"]["width"]:
+            continue
+        needed = at_image_size(draft.settings.image_size, steps) / math.sqrt(_sharers(draft))
         wider = draft.set({"model.width": width})
         if _steps(draft) < needed or _steps(wider) < needed / 2:
             break
@@ -165,19 +158,13 @@ def _largest_batch(draft: Draft) -> Draft:
     most = min(max(MIN_STEPS_WITH_BATCH), MAX_TOTAL_BATCH // _sharers(draft), draft.shard_size)
     batch = draft.settings.data.batch_size
     while (batch := 2 * batch) <= most:
-        needed = min(_at_image_size(draft, steps) for size, steps in MIN_STEPS_WITH_BATCH.items() if size >= batch)
+        needed = min(steps for size, steps in MIN_STEPS_WITH_BATCH.items() if size >= batch)
+        needed = at_image_size(draft.settings.image_size, needed)
         larger = draft.set({"data.batch_size": batch})
         if _steps(draft) < needed or _steps(larger) < needed:
             break
         draft = larger
     return draft
-
-
-def _at_image_size(draft: Draft, steps: int) -> int:
-    """The steps that a choice needs at the draft's image size, if it needs `steps` at 64 pixels."""
-    if draft.settings.image_size in recipes.ONE_STAGE:
-        return LARGE_IMAGE_FACTOR * steps
-    return steps
 
 
 def _with_refresh(draft: Draft) -> Draft:

@@ -51,6 +51,8 @@ def _model(draft: Draft) -> str:
     shape = f"width {draft.blocks['model']['width']}, batches of {settings.data.batch_size}"
     if settings.init_from:
         other = f"it continues from {settings.init_from}"
+        if draft.options.width and draft.options.width < draft.blocks["model"]["width"]:
+            other += f", which has width {draft.options.width}"
     return f"model: {what}{pixels}, {classes} classes, {shape}; {other}"
 
 
@@ -92,6 +94,8 @@ def _notes(draft: Draft) -> Iterator[str]:
         yield "a worker uses one GPU; name a host in --hosts once for each of its GPUs"
     if machine.threads and not machine.gpus and machine.threads < machine.cores // team.per_machine:
         yield "OMP_NUM_THREADS leaves cores idle; unset it for degan new and for the run"
+    if settings.init_from and settings.data.flip:
+        yield "the run also trains on mirrored images; for text and many scans, give --set data.flip=false"
     if settings.has_two_stages:
         yield "two stages: the first 60% of the run learns 64 pixels, so its samples are soft"
     if (

@@ -1,6 +1,9 @@
 """A new experiment file: each of its lines is one that the reader accepts, and a file that is there stays."""
 
+import json
 import re
+import shlex
+import shutil
 from pathlib import Path
 
 import pytest
@@ -14,6 +17,7 @@ from degan.planning.inputs import Machine
 from degan.planning.plan import plan
 from degan.settings.classifier_defaults import with_betas
 from degan.settings.loading import FILE
+from degan.storage.runs import extension
 from degan.storage.runs.folder import read_run
 from launch.__main__ import main
 from tests.support.plans import FAR, Speed, images, text_of
@@ -355,7 +359,7 @@ def earlier_run(folder, **model):
 )
 def test_a_plan_from_a_run_has_its_networks(here, tmp_path, model):
     run = earlier_run(tmp_path / "first", **model)
-    assert main(["new", "--from", run, "--root", str(tmp_path), "--minutes", "600"]) == 0
+    assert main(["new", "--from", run, "--root", str(tmp_path), "--minutes", "1"]) == 0
     found, earlier = degan.settings.load(FILE), degan.settings.load(run)
     keys = ("class_gain", "class_gain_fades_after") if model["name"] == "projected" else ()
     free = {key: getattr(earlier.model, key) for key in keys}
@@ -363,11 +367,82 @@ def test_a_plan_from_a_run_has_its_networks(here, tmp_path, model):
     assert (found.data.root, found.data.exclude, found.data.channels) == (str(tmp_path), (), 3)
 
 
-def test_a_plan_from_a_run_takes_its_data_and_refuses_another_size(here, tmp_path, capsys):
+def test_a_plan_from_a_run_takes_its_data_and_refuses_a_smaller_size(here, tmp_path, capsys):
     run = earlier_run(tmp_path / "first", name="projected", image_size=64)
     for words in (["--size", "32"], ["--kind", "drawings"], ["--classify"]):
         assert main(["new", "--from", run, *words]) == 2 and words[0] in capsys.readouterr().err
     assert main(["new", "--from", run]) == 0 and degan.settings.load(FILE).data.exclude == ("old",)
+
+
+@pytest.mark.parametrize(
+    ("model", "size", "expected"),
+    [
+        ({"name": "dcgan", "width": 16}, 64, {"grown_from": (32,)}),
+        ({"name": "projected", "width": 24}, 64, {"grown_from": (32,), "width": 64}),
+        ({"name": "projected", "width": 96}, 32, {"grown_from": (), "width": 96}),
+        (
+            {"name": "projected", "image_size": 64, "grown_from": [32]},
+            128,
+            {"grown_from": (32, 64), "two_stages": False, "scales": 4, "min_width": 16},
+        ),
+        ({"name": "projected", "image_size": 128, "two_stages": True}, 256, {"grown_from": (), "two_stages": True}),
+    ],
+)
+def test_a_plan_from_a_run_grows_with_the_size_and_the_time(here, tmp_path, model, size, expected):
+    run = earlier_run(tmp_path / "first", **model)
+    assert main(["new", "--from", run, "--size", str(size), "--minutes", "6000"]) == 0
+    found = degan.settings.load(FILE)
+    assert found.image_size == size and {key: getattr(found.model, key) for key in expected} == expected
+    assert not found.conditional
+
+
+@pytest.mark.parametrize(
+    ("words", "flips"), [([], True), (["--root", "."], True), (["--set", "data.flip=false"], False)]
+)
+def test_a_plan_from_a_run_keeps_its_flips(here, tmp_path, words, flips):
+    run = earlier_run(tmp_path / "first", name="projected")
+    Path(run, FILE).write_text(degan.settings.dump(degan.settings.load(run, ["data.flip=true"])))
+    assert main(["new", "--from", run, *words]) == 0 and degan.settings.load(FILE).data.flip == flips
+
+
+@pytest.mark.parametrize(
+    ("words", "source"),
+    [
+        (["--best"], "checkpoints/000001"),
+        (["--step", "3"], "checkpoints/000003"),
+        (["--step", "2"], "snapshots/000002.safetensors"),
+    ],
+)
+def test_a_plan_starts_from_the_chosen_model(here, tmp_path, capsys, words, source):
+    run = earlier_run(tmp_path / "first", name="projected")
+    assert main(["new", "--from", run, "--best"]) == 2 and "--best" in capsys.readouterr().err
+    home = Path(run, "w0")
+    newest = shutil.copytree(home / "checkpoints/000001", home / "checkpoints/000003")
+    (newest / "manifest.json").write_text('{"values": {"choice": {"step": 3, "best": 1}}}')
+    (home / "snapshots").mkdir()
+    for step in (2, 3):
+        save_file({}, home / f"snapshots/{step:06d}.safetensors")
+
+    assert main(["new", "--from", run, "--step", "7"]) == 2 and "1, 2, 3" in capsys.readouterr().err
+    for wrong in ([], ["--from", str(newest)]):
+        assert main(["new", *wrong, *words]) == 2 and words[0] in capsys.readouterr().err
+    assert main(["new", "--from", run, *words]) == 0 and degan.settings.load(FILE).init_from == str(home / source)
+
+
+@pytest.mark.parametrize(("side", "minutes", "grown"), [(200, 1, None), (200, 8, (64, 16)), (32, 60, (32, 32))])
+def test_a_long_extension_prints_a_command_that_grows_the_model(here, tmp_path, side, minutes, grown):
+    run = Path(earlier_run(tmp_path / "first run", name="projected"))
+    (run / "w0/data.json").write_text(json.dumps({"sizes": [[side, side + 9], [side + 9, side]]}))
+    checkpoint = (run / "w0/checkpoints/000001").rename(run / "w0/checkpoints/000300")
+    (checkpoint / "manifest.json").write_text('{"step": 300, "values": {"trained_s": 60}}')
+    lines = []
+    extension.extend(run, degan.settings.load(run, ["recipe=photos", "peers=1"]), minutes, lines.append)
+    commands = [shlex.split(line[line.index("new --from") :]) for line in lines if "new --from" in line]
+    assert len(commands) == bool(grown)
+    if grown:
+        assert main(commands[0]) == 0
+        found = degan.settings.load(FILE)
+        assert found.image_size == grown[0] and found.model.width >= grown[1] and found.init_from == str(run)
 
 
 @pytest.mark.parametrize(

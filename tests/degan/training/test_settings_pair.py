@@ -309,6 +309,8 @@ ELSEWHERE |= {
     f"model[projected].{name}" for name in ("pixel_head", "class_gain", "noise", "min_width", "depth", "scales")
 }
 ELSEWHERE |= {"model[projected].fine_head", "model[projected].self_modulation"}
+# In tests/degan/training/test_growth_of_generators.py.
+ELSEWHERE |= {"model[projected].grown_from", "model[dcgan].grown_from"}
 # In tests/degan/training/test_two_stages.py.
 ELSEWHERE |= {"model[projected].two_stages"}
 # In tests/degan/modes/test_unequal_classes.py.
