@@ -22,6 +22,8 @@ log = logging.getLogger(__name__)
 
 # In the order of `Run.limits`.
 LIMITS = "run.steps", "run.minutes", "run.epochs"
+# A resume may change these too. They stay in the digests, because they change the results.
+FLIP, EVALUATION_SIZE = "data.flip", ("run.evaluate_samples", "run.evaluate_reals")
 EXTENDED_FROM = "run.extended_from"
 # The planned lengths. A checkpoint's values have them too, which shows an edit of the stored settings.
 PLAN_KEYS = "recipe_minutes", "recipe_steps"

@@ -13,14 +13,16 @@ from typing import Any
 
 import msgspec
 
+import degan.settings
 from degan import user_code
 from degan.core.job.workload import Workload
 from degan.core.runtime import final_model
 from degan.core.runtime.mode import Mode
 from degan.core.runtime.validation_board import ValidationBoard, choose
 from degan.metrics.metric import Metric
+from degan.settings.extending import EVALUATION_SIZE
 from degan.storage.runs import choice as choices
-from degan.storage.runs.choice import BestRoundChoice, ValidationRecord, ValidationScore
+from degan.storage.runs.choice import OTHER_SIZE, BestRoundChoice, Rival, ValidationRecord, ValidationScore
 from degan.storage.runs.metrics import kind_of
 from degan.storage.runs.provenance import BEST
 from degan.storage.runs.values import MAX_MAGNITUDE
@@ -66,6 +68,22 @@ class BestRound:
         if was_finished:
             self._finals.append(step)
 
+    def follow_evaluation_size(self, stored: Mapping[str, Any]) -> None:
+        """A distance depends on the number of samples, so no new score is compared with one of another size.
+
+        Args:
+            stored: the agreed settings of the loaded checkpoint.
+        """
+        agreed = degan.settings.agreed(self._settings)
+        if all(stored.get(key) == agreed.get(key) for key in EVALUATION_SIZE):
+            return
+
+        def marked(scores: list[ValidationScore]) -> list[ValidationScore]:
+            return [msgspec.structs.replace(one, data=OTHER_SIZE) for one in scores]
+
+        rivals = [Rival(one.step, marked(one.figures)) for one in self.choice.rivals]
+        self.choice = msgspec.structs.replace(self.choice, figures=marked(self.choice.figures), rivals=rivals)
+
     def begin(self, step: int) -> None:
         """Start after `step`, with the `choice` of the loaded checkpoint. Raises BusError."""
         record = choices.read(self._home)
@@ -101,8 +119,10 @@ class BestRound:
             self.choice = choose(self._settings, step, previous, [score] if score else [])
         if any(one.step == previous.best for one in self.choice.rivals):
             unit = self._settings.unit
+            has_other_size = any(one.data == OTHER_SIZE for one in previous.figures)
+            what = "the size of the evaluation" if has_other_size else "the validation data"
             self._log(
-                f"warning: the validation data has changed, so the best {unit} is chosen from {unit} {step:,} on"
+                f"warning: {what} has changed, so the best {unit} is chosen from {unit} {step:,} on"
                 f"{self._describe_rivals()}"
             )
         if self.choice.step:

@@ -557,6 +557,7 @@ class Loop:
         self._trained_s = float(checkpoint.values.get("trained_s", 0.0))
         self._budget.load(checkpoint, self._trained_s)
         self._best.load(checkpoint.values, step, self._budget.was_finished)
+        self._best.follow_evaluation_size(checkpoint.agreed)
         arrays, values = self._workload.restore(checkpoint)
         is_resized = checkpoint.agreed.get(WORKER_COUNT_KEY, self._settings.workers) != self._settings.workers
         # The number of workers sets the bounds of an all-reduce's chunks.

@@ -36,6 +36,7 @@ from degan.data.history import History
 from degan.errors import DamagedError, UsageError
 from degan.migrations import studies
 from degan.migrations.checkpoints import FORMATS, current_tensors, upgraded
+from degan.settings.extending import FLIP
 from degan.settings.forks import may_fork_change
 from degan.settings.loading import ONLY_WHEN_SET
 from degan.storage.artifacts.tensor_file import file_size, write_tensors
@@ -469,7 +470,7 @@ def read(folder: Path) -> Checkpoint:
 
 
 def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where: str) -> None:
-    """Refuse a checkpoint of another experiment. Only the worker count and settings that change no result may differ.
+    """Refuse a checkpoint of another experiment. Only the worker count, flips and settings of no effect may differ.
 
     A setting that did not exist when the checkpoint was written must be disabled.
 
@@ -483,7 +484,7 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
             f"{study!r} here; it belongs to another study, so choose another --out"
         )
 
-    ignored: tuple[str, ...] = ("run.", "bus.", "mode.standby", WORKER_COUNT_KEY, STUDY)
+    ignored: tuple[str, ...] = ("run.", "bus.", "mode.standby", WORKER_COUNT_KEY, STUDY, FLIP)
     # Starting a private run again under its new name would spend the budget twice.
     ignored += ("name",) if agreed.get("privacy.epsilon") else ()
     current = {key: value for key, value in json.loads(json.dumps(agreed)).items() if not key.startswith(ignored)}
