@@ -21,7 +21,7 @@ def lines(run: Path, settings: Experiment, trained_s: float, minutes: float) -> 
     if better is None:
         return []
 
-    command = [*program(), "new", "--from", str(run.absolute()), "--minutes", f"{minutes:g}"]
+    command = [*program(), "new", "--from", str(run.resolve()), "--minutes", f"{minutes:g}"]
     gain = "a wider generator"
     if better.image_size > settings.image_size:
         command += ["--size", str(better.image_size)]
