@@ -233,8 +233,8 @@ def ancestor_folder(data: Data) -> str:
     if not isinstance(data, RunData) or not data.ancestor:
         return ""
     path = expand(data.ancestor, "init_from")
-    # It may name a checkpoint, wN/checkpoints/STEP, or a file in it.
-    above = [folder.parent for folder in path.parents[:2] if folder.name == "checkpoints"]
+    # It may name a checkpoint, wN/checkpoints/STEP, a file in it, or a snapshot.
+    above = [folder.parent for folder in path.parents[:2] if folder.name in ("checkpoints", "snapshots")]
     return str(above[0] if above else path)
 
 

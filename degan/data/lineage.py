@@ -21,8 +21,8 @@ from degan.settings.schema.data import Data, RunData
 from degan.utils.paths import expand
 
 _MODEL = "model.safetensors"
-# The weights below a run folder: checkpoints, models trained alone, personal models, and students.
-_RUN_MODEL_GLOBS = f"w[0-9]*/*/[0-9]*/{_MODEL}", "w[0-9]*/student/*.safetensors"
+# The weights below a run folder: checkpoints, models trained alone, personal models, students, and snapshots.
+_RUN_MODEL_GLOBS = f"w[0-9]*/*/[0-9]*/{_MODEL}", "w[0-9]*/student/*.safetensors", "w[0-9]*/snapshots/*.safetensors"
 # The weights below a worker's folder, its checkpoints folder, and a single checkpoint.
 _WORKER_MODEL_GLOBS = f"checkpoints/[0-9]*/{_MODEL}", f"[0-9]*/{_MODEL}", _MODEL
 

@@ -12,6 +12,7 @@ BatchNorm has no bias, because BatchNorm would subtract the bias.
 import torch
 from torch import nn
 
+from degan.models.skips import Skips
 from degan.models.weights import init_normal
 from degan.settings.schema.models import Dcgan
 
@@ -42,10 +43,19 @@ class Generator(nn.Module):
             ]
         layers += [nn.ConvTranspose2d(widths[-1], channels, 4, stride=2, padding=1), nn.Tanh()]
         self.body = nn.Sequential(*layers)
+        self.skips = Skips(
+            settings.grown_from, settings.image_size, widths, lambda width: nn.ConvTranspose2d(width, channels, 4, 2, 1)
+        )
 
     def forward(self, latents: torch.Tensor) -> torch.Tensor:
         # (batch, latent, 1, 1) -> 4 x 4 -> ... -> size x size
-        images: torch.Tensor = self.body(latents[:, :, None, None])
+        *hidden, last, tanh = self.body
+        maps, levels = latents[:, :, None, None], []
+        for layer in hidden:
+            maps = layer(maps)
+            if isinstance(layer, nn.ReLU):
+                levels.append(maps)
+        images: torch.Tensor = tanh(self.skips(last(maps), levels))
         return images
 
 

@@ -24,6 +24,7 @@ from degan.models import fast_ops, spectral
 from degan.models.colour import amplify_chroma
 from degan.models.conditional import ClassLatents, cyclic_labels, run_in_batches
 from degan.models.projection import MAPS, Projection
+from degan.models.skips import Skips
 from degan.models.upsampler import Upsampler, noise_patterns
 from degan.models.weights import init_normal
 from degan.settings.schema.models import RESNET, Projected
@@ -153,6 +154,9 @@ class Generator(nn.Module):
         deep = widths[1:] if settings.depth == 2 else []
         self.second_convolutions = nn.ModuleList(nn.Conv2d(width, width, 3, padding=1, bias=False) for width in deep)
         self.second_norms = nn.ModuleList(Norm(width, settings) for width in deep)
+        self.skips = Skips(
+            settings.grown_from, settings.image_size, widths, lambda width: nn.Conv2d(width, channels, 3, padding=1)
+        )
         self.class_latents: ClassLatents | None = None
         self.class_maps: nn.Parameter | None = None
         self.taps: torch.Tensor
@@ -204,7 +208,7 @@ class Generator(nn.Module):
             if 0 <= source < len(self.gates):
                 maps = maps * (2 * self.gates[source](levels[source]).sigmoid())[:, :, None, None]
             levels.append(maps)
-        return torch.tanh(self.last(levels[-1])).contiguous()
+        return torch.tanh(self.skips(self.last(levels[-1]), levels)).contiguous()
 
 
 class TwoStageGenerator(Generator):

@@ -17,7 +17,7 @@ import degan.settings
 from degan.errors import UsageError, os_errors
 from degan.features.script import launching
 from degan.settings import Experiment, code_option, extending, newcomers, script
-from degan.settings.extending import LIMITS
+from degan.settings.extending import EVALUATION_SIZE, FLIP, LIMITS
 from degan.settings.forks import may_fork_change, why_no_fork
 from degan.storage.runs import lock
 from degan.storage.runs.folder import CODE, METRICS, SETTINGS, STATS, worker_folders
@@ -297,6 +297,7 @@ def check_folder(folder: Path, experiment: Experiment, resume: bool, minutes: fl
     if why and before.places != experiment.places:
         raise UsageError(f"peers: {experiment.places} workers, but {folder} must keep its {before.places}: {why}")
     free = [] if why else [*FREE, "bus.begin_with", "bus.min_peers"]
+    free += [FLIP, *EVALUATION_SIZE]
     if minutes is not None:
         free += LIMITS
     check_same_settings(before, experiment, folder, free=free)

@@ -39,6 +39,8 @@ class Dcgan(Settings, frozen=True, tag_field="name", tag="dcgan"):
     """Feature maps at the largest resolution. Deeper layers have multiples of it."""
     image_size: Literal[32, 64] = 32
     """Height and width in pixels. Other images are cropped and resized."""
+    grown_from: AgreedIfSet[tuple[Literal[32], ...]] = ()
+    """The smaller sizes from which the generator [has grown](resuming.md#growing-a-model)."""
 
 
 class Mlp(Settings, frozen=True, tag_field="name", tag="mlp"):
@@ -102,6 +104,8 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     two_stages: AgreedIfSet[bool] = False
     """For 128 or 256 pixels: the first 60% of the run trains a generator of 64 pixels, and the rest an upsampler,
     on crops. See [large images](gans.md#large-images)."""
+    grown_from: AgreedIfSet[tuple[Literal[32, 64, 128, 256], ...]] = ()
+    """The smaller sizes from which the generator [has grown](resuming.md#growing-a-model)."""
 
 
 class PrivateGenerator(Settings, frozen=True, tag_field="name", tag="private"):

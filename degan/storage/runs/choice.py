@@ -26,6 +26,8 @@ FILE = "validation.json"
 CHECKPOINT_KEY = "choice"
 # The key of the steps at which the run had finished before it was extended.
 FINALS_KEY = "earlier_finals"
+# The `data` of a score from before the evaluation got another size.
+OTHER_SIZE = "other size"
 
 
 class ValidationScore(msgspec.Struct, frozen=True, array_like=True):
@@ -44,7 +46,7 @@ class ValidationScore(msgspec.Struct, frozen=True, array_like=True):
     data: Annotated[str, msgspec.Meta(max_length=64)] = ""
 
     def has_data_of(self, other: ValidationScore, is_one_dataset: bool) -> bool:
-        if self.cases != other.cases:
+        if self.cases != other.cases or OTHER_SIZE in (self.data, other.data):
             return False
         if self.data and other.data:
             return self.data == other.data

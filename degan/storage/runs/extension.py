@@ -6,7 +6,7 @@ from typing import Any
 
 from degan.errors import UsageError
 from degan.settings import Experiment, extending
-from degan.storage.runs import choice
+from degan.storage.runs import choice, growth_advice
 from degan.storage.runs.folder import RUINED_KEY
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.records import PLANNED_STEPS
@@ -27,8 +27,11 @@ def extend(
     if rule and any(choice.from_checkpoint(values).ended for values in newest):
         raise UsageError(f"--minutes: {rule} has ended this run; to train further, start a new run with init_from")
 
-    settings = extending.extended(settings, max(map(_trained_s, newest), default=0.0), minutes)
+    trained_s = max(map(_trained_s, newest), default=0.0)
+    settings = extending.extended(settings, trained_s, minutes)
     log(f"training {minutes:g} minutes more, up to run.minutes {settings.run.minutes:g}")
+    for line in growth_advice.lines(run, settings, trained_s, minutes):
+        log(line)
     return settings
 
 

@@ -184,6 +184,8 @@ TABLE = {
     "model[projected].self_modulation": switch(False),
     "model[projected].two_stages": switch(False),
     "model[projected].min_width": whole(8, 1, 16384),
+    "model[projected].grown_from": Row((), ([], [32], [32, 64]), ([48], 32, None)),
+    "model[dcgan].grown_from": Row((), ([], [32]), ([64], 32, None)),
     "model[projected].depth": Row(1, (1, 2), (0, 3, "two", None)),
     "model[projected].scales": Row(3, (3, 4, 5), (2, 6, "four", None)),
     "model[projected].class_gain": real(1.0, *RATE),
