@@ -29,8 +29,8 @@ from degan.models.weights import init_normal
 from degan.settings.schema.models import RESNET, Projected
 from degan.utils.device_backend import in_image_format
 
-# The generator's channels at 4, 8, ... 256 pixels, as multiples of `width`.
-WIDTHS = 8, 4, 2, 1, 1, 0.5, 0.5
+# The generator's channels at 4, 8, ... 512 pixels, as multiples of `width`.
+WIDTHS = 8, 4, 2, 1, 1, 0.5, 0.5, 0.25
 # The number of upsampling steps between a gate's source and the feature maps that it gates.
 GATE_DISTANCE = 3
 # The side of the maps at which a head gives its logits.
@@ -50,11 +50,13 @@ MODULATED_LATENT_GAIN = 4.0
 ROW_GAIN = 3.0
 # The standard deviation of the initial gains of the noise. From zero they would grow too slowly for a short run.
 NOISE_GAIN = 0.2
-# With two stages: the side of the first stage's images, and of all that the discriminator sees.
+# With two stages: the side of the first stage's images.
 FIRST_STAGE_SIDE = 64
+# A crop of the second stage covers at least this side of the first stage's image. A smaller one would be all border.
+MIN_CROPPED_SIDE = 16
 # The channels that the first stage normalises together.
 GROUP_CHANNELS = 4
-# The samples of one pass through the upsampler. The maps of a whole evaluation batch would take several GB.
+# The samples of one pass through the upsampler, up to 256 pixels. The maps of a whole batch would take several GB.
 UPSAMPLED_AT_ONCE = 8
 
 
@@ -214,6 +216,7 @@ class TwoStageGenerator(Generator):
         super().__init__(_of_first_stage(settings), channels)
         size = settings.image_size
         self.upsampler = Upsampler(channels, settings.latent, settings.width, size // FIRST_STAGE_SIDE, size)
+        self._at_once = min(UPSAMPLED_AT_ONCE, UPSAMPLED_AT_ONCE * 256**2 // size**2)
 
     def make_conditional(self, classes: int) -> None:
         super().make_conditional(classes)
@@ -229,7 +232,7 @@ class TwoStageGenerator(Generator):
         if torch.jit.is_tracing() or torch.compiler.is_compiling():  # type: ignore[attr-defined, no-untyped-call]
             # An exported graph takes any batch size, so it cannot loop over chunks.
             return self._both_stages(latents, labels)
-        return run_in_batches(self._both_stages, latents, labels, UPSAMPLED_AT_ONCE)
+        return run_in_batches(self._both_stages, latents, labels, self._at_once)
 
     def _both_stages(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         return torch.clamp(self.upsampler(super().forward(latents, labels), latents, labels), -1, 1)
@@ -420,11 +423,15 @@ class TwoStageDiscriminator(Discriminator):
     """A discriminator of the first stage's images, which holds a second one for the upsampler's crops.
 
     The second has its own heads and its own random projection: reusing the first gave a much worse upsampler.
+
+    Attributes:
+        crop_side: the side of the crops, at full resolution.
     """
 
     def __init__(self, settings: Projected, channels: int) -> None:
         super().__init__(_of_first_stage(settings), channels)
-        self.of_crops = Discriminator(_of_first_stage(settings), channels)
+        self.crop_side = max(FIRST_STAGE_SIDE, MIN_CROPPED_SIDE * settings.image_size // FIRST_STAGE_SIDE)
+        self.of_crops = Discriminator(msgspec.structs.replace(settings, image_size=self.crop_side), channels)
         self.judges_crops = False
 
     def make_conditional(self, classes: int) -> None:
@@ -446,7 +453,7 @@ class ProjectedDiscriminator(Discriminator):
     the hinge loss over all of them. The frozen half is the same in every process, and is not in `state_dict`.
 
     Args:
-        image_size: 32, 64, 128 or 256. Images of another size are resized to it.
+        image_size: 32, 64, 128, 256 or 512. Images of another size are resized to it.
         classes: if not 0, the call also takes the labels, int64 (batch,). In `--code`, `conditional: true` sets it.
         scales: 3, 4 or 5 heads; later ones see larger shapes.
         head_width: the feature maps of each head.
@@ -463,7 +470,7 @@ class ProjectedDiscriminator(Discriminator):
         try:
             settings = msgspec.convert(given, Projected)
         except msgspec.ValidationError as error:
-            allowed = "image_size is 32, 64, 128 or 256, and scales 3, 4 or 5"
+            allowed = "image_size is 32, 64, 128, 256 or 512, and scales 3, 4 or 5"
             raise UsageError(f"degan.ProjectedDiscriminator: {error}; {allowed}") from None
         super().__init__(settings, 3, torch.Generator().manual_seed(0))
         self._size = image_size, image_size
@@ -499,7 +506,7 @@ def build(settings: Projected, sample_shape: tuple[int, ...]) -> tuple[Generator
     """Create the generator and discriminator for images of `sample_shape` (channels, size, size)."""
     channels, side, _ = sample_shape
     if settings.two_stages and side <= FIRST_STAGE_SIDE:
-        raise SettingsError(f"model.two_stages: needs 128 or 256 pixels, but the images have {side}; set it to false")
+        raise SettingsError(f"model.two_stages: needs 128 pixels or more, but the images have {side}; set it to false")
     generator = (TwoStageGenerator if settings.two_stages else Generator)(settings, channels)
     init_normal(generator)
     return generator, (TwoStageDiscriminator if settings.two_stages else Discriminator)(settings, channels)

@@ -58,7 +58,7 @@ class Upsampler(nn.Module):
 
     Args:
         width: the feature maps at the output's resolution; there are twice as many at the input's.
-        factor: 2 or 4.
+        factor: 2, 4 or 8.
         image_size: the side of the largest output.
     """
 
@@ -67,7 +67,7 @@ class Upsampler(nn.Module):
         self.factor = factor
         self.first = Layer(2 * channels, 2 * width)
         self.residuals = nn.ModuleList(Layer(2 * width, 2 * width) for _ in range(RESIDUAL_LAYERS))
-        middle = [Layer(2 * width, 2 * width, upsamples=True)] if factor == 4 else []
+        middle = [Layer(2 * width, 2 * width, upsamples=True) for _ in range(factor.bit_length() - 2)]
         self.finer = nn.ModuleList([*middle, Layer(2 * width, width), Layer(width, width, upsamples=True)])
         self.last_weight = nn.Parameter(torch.zeros(channels, width, 3, 3))
         self.last_bias = nn.Parameter(torch.zeros(channels))

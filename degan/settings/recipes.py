@@ -75,6 +75,7 @@ TWO_STAGES: Values = {"model.two_stages": True, "optimiser.schedule": "two_stage
 ONE_STAGE: dict[int, Values] = {
     128: {"model.scales": 4, "model.min_width": 16},
     256: {"model.scales": 5, "model.min_width": 16},
+    512: {"model.scales": 5, "model.min_width": 16},
 }
 
 # --- what the mode needs ----------------------------------------------------------------------------

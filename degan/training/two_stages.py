@@ -3,7 +3,7 @@
     first stage     latent -> 64 pixels                       against the real images, reduced
     second stage    latent -> 64 pixels -> crop -> upsampler  against the same crop of the real images
 
-The discriminator sees 64 pixels in both stages. So a step costs about the same in either, and at any image size.
+Up to 256 pixels the discriminator sees 64 in both stages, so every step costs about the same. At 512 a crop has 128.
 Each network holds both of its stages in one vector, and the stage that rests has a gradient of zero.
 
 Invariant: the stage follows from the run's progress alone, on which all workers agree. So a joiner, or a site that
@@ -66,7 +66,7 @@ class TwoStagePair(GanPair):
 
         with torch.no_grad():
             small = self._first_stage(latents, labels)
-        side = FIRST_STAGE_SIDE // factor
+        side = self._stages.crop_side // factor
         # From the latents' generator, because an accumulated step draws its fakes twice.
         end, shape = FIRST_STAGE_SIDE - side + 1, (len(real), 2)
         corners = from_host(lambda: torch.randint(end, shape, generator=self._latent_rng), self.device)
@@ -75,7 +75,7 @@ class TwoStagePair(GanPair):
 
         drift = F.avg_pool2d(fake, LAYOUT_BLOCK) - F.avg_pool2d(small, LAYOUT_BLOCK // factor)
         layout = LAYOUT_WEIGHT * amplify_chroma(drift).abs().mean()
-        return Compared(_crops(real, factor * corners, FIRST_STAGE_SIDE), fake.clamp(-1, 1), layout)
+        return Compared(_crops(real, factor * corners, factor * side), fake.clamp(-1, 1), layout)
 
     def _first_stage(self, latents: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
         forward = self.passes.forward(lambda module: module(latents, labels, upsamples=False))

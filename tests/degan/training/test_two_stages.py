@@ -58,7 +58,11 @@ def with_detail(generator):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "channels", "more"),
-    [(128, 3, {"conditional": True}), (256, 1, {"regularisation": {"augment": ["translation"], "r1_gamma": 1}})],
+    [
+        (128, 3, {"conditional": True}),
+        (256, 1, {"regularisation": {"augment": ["translation"], "r1_gamma": 1}}),
+        (512, 3, {}),
+    ],
 )
 def test_each_stage_trains_all_of_its_weights_and_no_others(size, channels, more):
     pair = pair_of(size, channels, **more)
@@ -78,8 +82,8 @@ def test_each_stage_trains_all_of_its_weights_and_no_others(size, channels, more
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [128, 256])
-def test_a_trained_crop_is_the_same_place_of_the_sample_and_of_the_real_image(size):
+@pytest.mark.parametrize(("size", "side"), [(128, 64), (256, 64), (512, 128)])
+def test_a_trained_crop_is_the_same_place_of_the_sample_and_of_the_real_image(size, side):
     pair = pair_of(size, conditional=True)
     generator = with_detail(pair.modules["generator"])
     for name, weight in generator.upsampler.named_parameters():
@@ -92,8 +96,9 @@ def test_a_trained_crop_is_the_same_place_of_the_sample_and_of_the_real_image(si
     pair.set_progress(0.6)
     first, second = (pair._generate(whole, latents, labels) for _ in range(2))
     # The border of a crop lacks its surroundings.
-    torch.testing.assert_close(first.fake[..., 28:36, 28:36], first.real[..., 28:36, 28:36], atol=1e-4, rtol=0)
-    assert first.real.shape == (3, 3, 64, 64) and not torch.equal(first.real, second.real)
+    centre = (..., *[slice(side // 2 - 4, side // 2 + 4)] * 2)
+    torch.testing.assert_close(first.fake[centre], first.real[centre], atol=1e-4, rtol=0)
+    assert first.real.shape == (3, 3, side, side) and not torch.equal(first.real, second.real)
 
 
 def test_both_networks_of_an_accumulated_step_see_the_same_crops(monkeypatch):
