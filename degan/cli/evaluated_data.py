@@ -47,6 +47,10 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
             )
         return EvaluationData(settings)
 
+    trained = saved.settings.data
+    if trained.name in SITE_DATASETS and settings.data.fit != trained.fit:
+        raise UsageError(f"data.fit: the model was trained with {trained.fit}, not {settings.data.fit}; use that")
+
     summary = _summary(settings)
     chosen = _choose_part(run, settings, saved, summary, part, overrides)
     return chosen._replace(notes=(*chosen.notes, *_differences(run, chosen.settings, saved, summary)))

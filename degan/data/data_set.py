@@ -15,6 +15,7 @@ from degan.data.dataset_summary import DatasetSummary, LeftOut, Unsettled
 from degan.data.history import History
 from degan.data.names import shown
 from degan.data.pixels import Scale
+from degan.data.proportions import Proportions
 from degan.errors import DataError
 from degan.settings.schema.data import Data
 from degan.utils.content_digests import PartName
@@ -35,6 +36,7 @@ class DataSet:
         read: returns the source of one split, so that a worker need not hold the other split's samples.
         parts, values, root, scales, left_out, warnings: as in the summary, `degan.data.dataset_summary.DatasetSummary`.
         sizes: as in the summary; None if the sources' images have the size of their files.
+        proportions: those of the images, if the reader makes them square.
         content: returns the input of the digest; None for the class names, samples and labels. Checkpoints store the
             digest, so the content of a released dataset must never change.
         digest: the digest, if the history gives it; "" for that of `content`.
@@ -56,6 +58,7 @@ class DataSet:
     left_out: LeftOut = field(default_factory=LeftOut)
     warnings: Sequence[str] = ()
     sizes: tuple[tuple[int, int], ...] | None = None
+    proportions: Proportions | None = None
     content: Callable[[], Content] | None = None
     digest: str = ""
     history: History | None = None
@@ -104,6 +107,8 @@ class DataSet:
             parts=self.parts,
             channels=shape[0] if train.is_image else None,
             sizes=self.sizes or (((shape[2], shape[1]),) if train.is_image else ()),
+            fit="" if self.proportions is None else self.proportions.description,
+            aspect=None if self.proportions is None else self.proportions.aspect,
             values=self.values,
             scales={kind: str(scale) for kind, scale in self.scales.items()},
             left_out=dict(self.left_out),

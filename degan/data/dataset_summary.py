@@ -85,6 +85,7 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         parts: a description of how the splits were determined.
         channels: the samples' channels; None for points.
         sizes: (width, height) of the smallest and the largest image by area, or the only size; empty for points.
+        fit, aspect: the `description` and the `aspect` of `degan.data.proportions.Proportions`.
         values: how values are scaled to -1..1.
         scales: the range of each kind of value with more than 8 bits; other hosts' data may have different ones.
         left_out: as in `LeftOut`.
@@ -107,6 +108,8 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
     parts: str = ""
     channels: int | None = None
     sizes: tuple[tuple[int, int], ...] = ()
+    fit: str = ""
+    aspect: float | None = None
     values: str = ""
     scales: dict[str, str] = {}
     left_out: dict[str, tuple[int, str]] = {}
@@ -132,7 +135,7 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.data}{where}: {counts}{classes}"
 
     def as_json(self) -> str:
-        optional = ("valid", "proposed", "most_lost", "in_folds")
+        optional = ("valid", "fit", "aspect", "proposed", "most_lost", "in_folds")
         fields = {name: value for name, value in msgspec.structs.asdict(self).items() if value or name not in optional}
         del fields["contents"], fields["unsettled"]
         return msgspec.json.format(msgspec.json.encode(fields), indent=1).decode()
@@ -143,6 +146,8 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         if self.sizes:
             sizes = " to ".join(f"{width} x {height}" for width, height in dict.fromkeys(self.sizes))
             lines.append(f"{_pluralise(self.channels or 0, 'channel', 'channels')}, {sizes} pixels")
+        if self.fit:
+            lines.append(self.fit)
         lines.append(f"values: {self.values}")
         if self.left_out:
             lines.append(f"left out: {self._format_left_out()}")

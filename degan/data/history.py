@@ -90,6 +90,13 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         validated = [*self.validation, *(self.pixels[one] for one in self.validation if one in self.pixels)]
         return self.trained.union(validated)
 
+    @property
+    def distinct_share(self) -> float:
+        """The share of the training samples that remains if each image counts once."""
+        held_out = set(self.validation)
+        contents = [entry.content for entry in self.entries if not entry.is_test and entry.content not in held_out]
+        return len({self.pixels.get(content, content) for content in contents}) / max(1, len(contents))
+
     def known_as(self, contents: Sequence[str], known: Collection[str]) -> list[str]:
         """Return `contents`, substituting the pixel digest for each sample that is in `known` only by its pixels."""
         return [self.pixels[one] if one not in known and self.pixels.get(one) in known else one for one in contents]
@@ -120,9 +127,14 @@ def load_for_run(data: Data) -> History | None:
 
 def last_digest(data: Data) -> str | None:
     """Return the digest of the data at the run's last start; None for a new run."""
-    worker_dir = worker_folder(data.history, data) if isinstance(data, RunData) else None
-    summary = None if worker_dir is None else read_summary(worker_dir)
+    summary = last_summary(data)
     return None if summary is None else summary.digest
+
+
+def last_summary(data: Data) -> DatasetSummary | None:
+    """Return the summary of the data at the run's last start; None for a new run."""
+    worker_dir = worker_folder(data.history, data) if isinstance(data, RunData) else None
+    return None if worker_dir is None else read_summary(worker_dir)
 
 
 def has_trained(data: Data) -> bool:

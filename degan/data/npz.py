@@ -7,9 +7,11 @@ Images are (n, H, W), (n, H, W, 3), or volumes (n, D, H, W), whose slices are th
 
 import os
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import ArrayLike
 from PIL import Image
 
 from degan.data import generated, history, npz_arrays, train_test
@@ -25,10 +27,11 @@ from degan.data.holdout import EMPTY_HOLDOUT_HINT
 from degan.data.names import few, shown
 from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, shows_colour, to_pixels
 from degan.data.preprocessing import Preprocessing
+from degan.data.proportions import ImageSize, Proportions
 from degan.data.scaling import Scaling
 from degan.data.train_test import COPY, MIN_TEST_IMAGES, Past, SampleTable, SplitRules
 from degan.errors import DataError
-from degan.settings.schema.data import NONE, Data, Own
+from degan.settings.schema.data import NONE, Data, Fit, Own
 
 # Files that may accompany the archive.
 _SIDECAR_FILES = re.compile(
@@ -169,7 +172,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     def source_of(volumes: np.ndarray, volume_labels: list[int], names: list[bytes], chosen: np.ndarray) -> Source:
         slices = volumes[chosen].reshape(-1, *volumes.shape[2:])
         slice_labels = np.repeat(np.array(volume_labels)[chosen], volumes.shape[1])
-        source = ArchiveSource(convert_images(slices, channels), slice_labels, classes.classes)
+        source = ArchiveSource(convert_images(slices, channels), slice_labels, classes.classes, data.fit)
         group_ids: dict[bytes, int] = {}
         groups = np.array([group_ids.setdefault(names[number], number) for number in chosen.tolist()], dtype=np.int64)
         source.data_digest = digest
@@ -208,13 +211,15 @@ def dataset(data: Data, file: Path) -> DataSet:
         *([EXTRA_CHANNEL] if stored_channels == 4 else []),
         *([GREYED] if stored_channels > channels == 1 and any(map(shows_colour, frames)) else []),
     ]
-    discarded.add(file.name, (width, height), losses, count)
-    warnings = [*guesses.warnings, *dict.fromkeys(warnings), *discarded.warnings()]
+    discarded.add(file.name, losses, count)
+    proportions = Proportions([ImageSize(file.name, width, height)] * count, data)
+    warnings = [*guesses.warnings, *dict.fromkeys(warnings), *proportions.warnings(), *discarded.warnings()]
     return DataSet(
         read,
         parts=origin,
         values=scales[kind].rule(kind, "images") if kind in scales else RULE_OF_8_BITS,
         root=file,
+        proportions=proportions,
         scales=scales,
         left_out=left_out,
         warnings=[
@@ -234,23 +239,28 @@ def dataset(data: Data, file: Path) -> DataSet:
 
 
 class ArchiveSource(ImageSource):
-    """One split of an archive; its images are cropped and resized as the files of a folder are."""
+    """One split of an archive; its images are made square as the files of a folder are."""
+
+    def __init__(self, pixels: np.ndarray, labels: ArrayLike, classes: Sequence[str], fit: Fit) -> None:
+        super().__init__(pixels, labels, classes)
+        self._fit = fit
 
     def resized(self, image_size: int) -> Source:
         channels = self.sample_shape[0]
         if self.sample_shape[1:] == (image_size, image_size):
             return self
-        pixels = convert_images(self._pixels.transpose(0, 2, 3, 1), channels, image_size)
-        source = ArchiveSource(pixels, self.labels, self.classes)
+        pixels = convert_images(self._pixels.transpose(0, 2, 3, 1), channels, image_size, self._fit)
+        source = ArchiveSource(pixels, self.labels, self.classes, self._fit)
         source.data_digest, source.groups, source.origins = self.data_digest, self.groups, self.origins
         return source
 
 
-def convert_images(images: np.ndarray, channels: int, size: int | None = None) -> np.ndarray:
-    """Convert uint8 (n, H, W, C) to (n, channels, H, W), cropped and resized to `size` if it is given."""
+def convert_images(images: np.ndarray, channels: int, size: int | None = None, fit: Fit = "crop") -> np.ndarray:
+    """Convert uint8 (n, H, W, C) to (n, channels, H, W), as squares of `size` if it is given."""
     if not len(images):
         return np.empty((0, channels, *((size, size) if size else images.shape[1:3])), np.uint8)
     if size is None and images.shape[-1] == channels:
         return images.transpose(0, 3, 1, 2)
     planes = images[..., 0] if images.shape[-1] == 1 else images
-    return np.stack([to_pixels(Image.fromarray(np.ascontiguousarray(one)), channels, {}, size) for one in planes])
+    opened = (Image.fromarray(np.ascontiguousarray(one)) for one in planes)
+    return np.stack([to_pixels(image, channels, {}, size, fit=fit) for image in opened])

@@ -1,4 +1,4 @@
-"""Converts an image file to pixels: value range, transparency, orientation, cropping and resizing.
+"""Converts an image file to pixels: value range, transparency, orientation, and resizing to a square.
 
 8-bit files have values from 0 to 255. Wide values (16- and 32-bit integers, and floats) have no fixed range. Their
 range is chosen over all files in the training and test sets, never per image:
@@ -19,6 +19,7 @@ import numpy as np
 from PIL import ExifTags, Image, ImageOps
 
 from degan.data.colour_profiles import to_srgb
+from degan.settings.schema.data import Fit
 
 # An image has colour if, at this size, the channels of a pixel differ by more grey levels than compression explains.
 COLOUR_CHECK_SIDE, MAX_CHROMA_NOISE = 64, 6
@@ -32,6 +33,7 @@ _EXIF_TRANSPOSES = {
     7: Image.Transpose.TRANSVERSE,
     8: Image.Transpose.ROTATE_90,
 }
+_EXIF_QUARTER_TURNS = 5, 6, 7, 8
 GREY, COLOUR, INTEGERS, FLOATS = "grey", "colour", "integers", "floats"
 WIDE_KINDS = (INTEGERS, FLOATS)
 # Values of more than 8 bits whose display range comes from their own file's header.
@@ -150,9 +152,13 @@ def kind_of(mode: str) -> str:
 
 
 def decode(
-    file: Path | BinaryIO, sample_shape: tuple[int, ...], scales: dict[str, Scale], applies_profile: bool = True
+    file: Path | BinaryIO,
+    sample_shape: tuple[int, ...],
+    scales: dict[str, Scale],
+    applies_profile: bool = True,
+    fit: Fit = "crop",
 ) -> np.ndarray:
-    """Decode an image file to uint8 `(C, size, size)`, centre-cropped by `to_pixels`.
+    """Decode an image file to uint8 `(C, size, size)`, made square by `to_square`.
 
     Args:
         sample_shape: (1 or 3, size, size).
@@ -165,19 +171,24 @@ def decode(
     with Image.open(file) as opened:
         opened.draft(None, (2 * size, 2 * size))  # a large JPEG is decoded at a fraction of its size
         image = make_upright(opened)
-        return to_pixels(to_srgb(image) if applies_profile else image, channels, scales, size)
+        return to_pixels(to_srgb(image) if applies_profile else image, channels, scales, size, fit=fit)
 
 
 def to_pixels(
-    image: Image.Image, channels: int, scales: dict[str, Scale], size: int | None = None, aspect: float = 1.0
+    image: Image.Image,
+    channels: int,
+    scales: dict[str, Scale],
+    size: int | None = None,
+    aspect: float = 1.0,
+    fit: Fit = "crop",
 ) -> np.ndarray:
     """Convert an upright image of any mode to uint8 `(C, height, width)`, composited on white.
 
     Args:
         channels: 1 for a greyscale dataset, else 3.
         scales: the scale for each kind of wide values in the dataset.
-        size: the side of the resulting centre crop, in pixels; None for the whole image at its own size.
-        aspect: a pixel's height divided by its width; the crop is square in physical units.
+        size: the side of the resulting square, in pixels; None for the whole image at its own size.
+        aspect, fit: as in `to_square`.
 
     Raises:
         Exception: Pillow's decoders may raise any type.
@@ -190,16 +201,51 @@ def to_pixels(
             scaled[values == image.info["transparency"]] = 255
         image = Image.fromarray(scaled)
     image = _remove_alpha(image, "L" if channels == 1 else "RGB")
-    if size is not None and aspect != 1:
-        width = min(image.width, image.height * aspect)
-        height = min(image.height, image.width / aspect)
-        left, top = (image.width - width) / 2, (image.height - height) / 2
-        box = left, top, image.width - left, image.height - top
-        image = image.resize((size, size), Image.Resampling.LANCZOS, box)
-    elif size is not None:
-        image = ImageOps.fit(image, (size, size), method=Image.Resampling.LANCZOS)
+    if size is not None:
+        image = to_square(image, size, fit, Image.Resampling.LANCZOS, aspect)
     pixels = np.asarray(image, dtype=np.uint8)
     return pixels[None] if channels == 1 else pixels.transpose(2, 0, 1)
+
+
+def to_square(
+    image: Image.Image, size: int, fit: Fit, method: Image.Resampling, aspect: float = 1.0, black: float = 0
+) -> Image.Image:
+    """Resize an image to a square of `size` pixels, as `data.fit` says.
+
+    Args:
+        aspect: a pixel's height divided by its width; cropping and padding keep the shapes in physical units.
+        black: the value of the padding.
+    """
+    if fit == "stretch":
+        return image.resize((size, size), method)
+    if fit == "pad":
+        # `ImageOps.pad` knows no pixel aspect, and fails if a side shrinks to nothing.
+        sides = image.width, image.height * aspect
+        inner_width, inner_height = (max(1, round(side / max(sides) * size)) for side in sides)
+        square = Image.new(image.mode, (size, size), black)
+        corner = round((size - inner_width) / 2), round((size - inner_height) / 2)
+        square.paste(image.resize((inner_width, inner_height), method), corner)
+        return square
+    if aspect == 1:
+        return ImageOps.fit(image, (size, size), method)
+
+    width = min(image.width, image.height * aspect)
+    height = min(image.height, image.width / aspect)
+    left, top = (image.width - width) / 2, (image.height - height) / 2
+    return image.resize((size, size), method, (left, top, image.width - left, image.height - top))
+
+
+def upright_size(image: Image.Image) -> tuple[int, int]:
+    """Return the (width, height) that `make_upright` gives, from the header alone."""
+    try:
+        # A PNG's own method would decode the image.
+        orientation = Image.Image.getexif(image).get(ExifTags.Base.Orientation, 1)
+    except Exception:  # Pillow raises many exception types for a damaged EXIF
+        return image.size
+    # Pillow turns a TIFF itself.
+    if orientation in _EXIF_QUARTER_TURNS and image.format != "TIFF":
+        return image.height, image.width
+    return image.size
 
 
 def make_upright(image: Image.Image) -> Image.Image:

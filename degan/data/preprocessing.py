@@ -15,7 +15,7 @@ from degan.data.folder.reading import DEFAULT, Reading
 from degan.data.formats import EIGHT_BITS, Format, Formats
 from degan.data.history import History
 from degan.data.pixels import CT, FILE_RANGE, HOUNSFIELD, RULE_OF_8_BITS, WIDE_KINDS, Scale
-from degan.settings.schema.data import Data, Own, RunData
+from degan.settings.schema.data import Data, Fit, Own, RunData
 
 # Where the samples came from: a folder or .npz file, a built-in dataset, or the user's `dataset`.
 Origin = Literal["files", "built_in", "dataset"]
@@ -35,7 +35,9 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
         jpeg_draft: the size passed to Pillow's `draft`, which decodes a large JPEG at a fraction of its size.
         orientation, colour_profile, background, mode: the image is rotated upright, converted from its embedded profile
             to this one, composited on this colour, and converted to this mode.
-        crop, size, resize: its largest central square is resampled to this side with this filter.
+        fit, size, resize: it becomes a square of this side, as `data.fit` says, with this filter.
+        crop: the square that `fit: crop` takes.
+        aspect: for a generator of stretched images, the width of its samples divided by their height.
         mean, std: a sample is `(pixels - mean) / std` for pixels from 0 to 255, with its channels first.
     """
 
@@ -53,9 +55,11 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
     colour_profile: Literal["sRGB"] | None = None
     background: Literal["white"] | None = None
     mode: Literal["L", "RGB"] | None = None
+    fit: Fit = "crop"
     crop: Literal["centre"] | None = None
     size: int | None = None
     resize: Literal["lanczos", "bilinear"] | None = None
+    aspect: float | None = None
     mean: float | None = None
     std: float | None = None
 
@@ -105,7 +109,9 @@ def derive_for_run(
         # The organiser has read no data. A study that has CT but no `data.window` scales it this way at every site.
         scales.setdefault(CT, HOUNSFIELD)
 
-    steps = Preprocessing(origin=origin, ranges={kind: (one.low, one.high) for kind, one in scales.items()})
+    steps = Preprocessing(
+        origin=origin, fit=data.fit, ranges={kind: (one.low, one.high) for kind, one in scales.items()}
+    )
     if origin == "built_in" and len(sample_shape) == 3:
         steps = msgspec.structs.replace(steps, formats=Formats.of([Format(EIGHT_BITS)]))
     if origin == "dataset" and sample_shape and found is not None:
@@ -129,7 +135,7 @@ def derive_for_run(
             colour_profile="sRGB" if origin != "dataset" and decoding.applies_profiles else None,
             background="white",
             mode="L" if sample_shape[0] == 1 else "RGB",
-            crop="centre" if size else None,
+            crop="centre" if size and data.fit == "crop" else None,
             size=size,
             resize=None if not size else "bilinear" if origin == "built_in" else "lanczos",
             mean=127.5 if is_known else None,

@@ -21,6 +21,11 @@ def check(settings: Experiment, found: DatasetSummary, history: History | None) 
     """Raise DataError if a training needs a setting that it lacks."""
     if _is_checked(settings.data, history):
         check_settled(found)
+        if found.aspect and _must_declare_aspect(settings):
+            raise DataError(
+                "data.aspect: with stretched images at several sites, in a study or with privacy.epsilon, the "
+                f"experiment must declare the proportions of its samples; set it (this site has {found.aspect:g})"
+            )
         if problem := next(_not_comparable(settings, history), None):
             raise DataError(problem)
 
@@ -65,6 +70,13 @@ def _is_checked(data: Data, history: History | None) -> bool:
 
 def _has_other_sites(settings: Experiment) -> bool:
     return not settings.splits_one_dataset and (settings.max_workers > 1 or bool(settings.run.test_sites))
+
+
+def _must_declare_aspect(settings: Experiment) -> bool:
+    """Whether sites could infer different proportions, an organiser none, or a private model would reveal them."""
+    if settings.model is None or settings.data.aspect:
+        return False
+    return _has_other_sites(settings) or settings.security.study is not None or settings.has_epsilon
 
 
 def _kinds(settings: Experiment, history: History) -> list[str]:

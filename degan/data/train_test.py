@@ -187,6 +187,8 @@ def assign(samples: SampleTable, past: Past, rules: SplitRules) -> Assignment:
     matches = history.match(past.earlier, samples.names, samples.contents)
     parts = Assignment(samples, samples.given or [], list(range(len(samples.names))), matches)
     inherited = samples.among(past.inherited)
+    if rules.finds_copies:
+        parts.warnings += _label_warnings(samples)
 
     if samples.default is not None:
         parts.is_test = _adjust_default(samples, samples.default, past, rules)
@@ -222,6 +224,25 @@ def patient_warnings(patients: Sequence[str], is_test: Sequence[bool]) -> list[s
         return []
     problem = f"{shared:,} of {sum(is_test):,} test images are from patients who also have training images"
     return [Unsettled(f"{problem}, so the test results are too good; {ONE_PART}")]
+
+
+def _label_warnings(samples: SampleTable) -> Iterator[str]:
+    """Warn of images whose copies have different labels."""
+    first: dict[str, int] = {}
+    conflicts: dict[str, tuple[int, int]] = {}
+    for position, pixels in enumerate(samples.pixels):
+        earlier = first.setdefault(pixels, position)
+        if samples.labels[earlier] != samples.labels[position]:
+            conflicts.setdefault(pixels, (earlier, position))
+    if not conflicts:
+        return
+
+    pair = next(iter(conflicts.values()))
+    paths = dict.fromkeys(shown(samples.paths[position]) for position in pair)
+    # The samples of an array or of a custom dataset have no paths of their own.
+    example = " and ".join(paths) if len(paths) == 2 else "samples {} and {}".format(*pair)
+    count = "1 image appears" if len(conflicts) == 1 else f"{len(conflicts):,} images appear"
+    yield f"{count} under more than one label ({example}), and each copy keeps its own; remove the wrong copies"
 
 
 def _move_inherited(parts: Assignment, inherited: Collection[str], is_resumed: bool) -> None:

@@ -45,7 +45,7 @@ WORKER_FILES = """
 ALLOWED = (*RUN_FILES.split(), *(f"w[0-9]*/{pattern}" for pattern in WORKER_FILES.split()))
 SUMMARY_FIELDS = (
     *("data", "root", "classes", "train", "test", "valid"),
-    *("channels", "sizes", "scales", "digest", "in_folds"),
+    *("channels", "sizes", "aspect", "scales", "digest", "in_folds"),
 )
 HISTORY_FIELDS = ("classes", "channels", "scales", "formats", "decoding", "is_checked")
 # No data has this digest, so a reader divides its samples as at a first start.

@@ -82,14 +82,27 @@ def _describe(options: Options, scan: Scan, first: DatasetSummary) -> tuple[Data
             declared["channels"] = 1
             lines.append(TRAINS_IN_GREY)
 
+    if summary.aspect and options.is_folder and not options.classify:
+        declared["aspect"] = summary.aspect
+    # A classifier's plan counts the images that it must read.
+    copies = 0
+    if kind is not None and data_set.history is not None:
+        copies = round(len(train) * (1 - data_set.history.distinct_share))
+    if copies:
+        lines.append(
+            f"the plan counts each training image once: {len(train) - copies:,} of {len(train):,} are distinct"
+        )
+
     groups = np.arange(len(train)) if train.groups is None else train.groups
     labels = range(len(summary.classes) if options.epsilon else 0)
+    side_of = max if options.data.get("fit") == "pad" else min
     found = Dataset(
         classes=summary.classes,
         train=summary.train,
         valid=sum(summary.valid),
         test=sum(summary.test),
-        side=statistics.median(map(min, train.file_sizes or summary.sizes or [(0, 0)])),
+        side=statistics.median(map(side_of, train.file_sizes or summary.sizes or [(0, 0)])),
+        copies=copies,
         kind=kind,
         declared=declared,
         guessed=guessed,

@@ -20,7 +20,7 @@ from degan.data.base import resize, to_floats
 from degan.data.custom import sample
 from degan.data.custom.sample import UNSCALED, format_shape
 from degan.data.dataset_summary import LeftOut
-from degan.data.discarded import CROPPED, EXTRA_CHANNEL
+from degan.data.discarded import EXTRA_CHANNEL
 from degan.data.folder import header_rules
 from degan.data.folder.check import read_extremes, read_metadata
 from degan.data.folder.image_format import ImageMetadata
@@ -30,6 +30,7 @@ from degan.data.folder.tree import ImageFile
 from degan.data.formats import EIGHT_BITS, Format
 from degan.data.npz_arrays import as_volumes
 from degan.data.pixels import COLOUR, CT, INTEGERS, WIDE_KINDS
+from degan.data.proportions import FITTED
 from degan.data.scaling import UNCHANGED, Extremes, Scaling
 from degan.errors import DataError
 from degan.storage.artifacts.description import Description
@@ -80,8 +81,8 @@ class Preprocessor:
             return
         self._note_differences(metadata, name)
         scaling = self._scaling(metadata.format, functools.partial(read_extremes, path, file, metadata), name)
-        side = self._crop_side(min(metadata.size))
-        pixels = decode_file(path, file, frames, (self._shape[0], side, side), scaling.scales, reading)
+        side = self._square_side(min(metadata.size))
+        pixels = decode_file(path, file, frames, (self._shape[0], side, side), scaling.scales, reading, self._steps.fit)
         for frame, one in zip(frames, pixels, strict=True):
             yield str(frame) if metadata.frames > 1 else "", self._to_sample(one)
 
@@ -125,15 +126,14 @@ class Preprocessor:
         self._note_losses(slices.shape[1:3], [EXTRA_CHANNEL] if slices.shape[-1] == 4 else [], name)
         if len(slices) > 1:
             self._remarks.add(f"read as volumes of {len(slices):,} slices, with a prediction for each", name)
-        for number, one in enumerate(
-            npz.convert_images(slices, self._shape[0], self._crop_side(min(slices.shape[1:3])))
-        ):
+        side = self._square_side(min(slices.shape[1:3]))
+        for number, one in enumerate(npz.convert_images(slices, self._shape[0], side, self._steps.fit)):
             yield str(number) if len(slices) > 1 else "", self._to_sample(one)
 
     def read_item(self, given: Any, name: str) -> torch.Tensor:
         """Preprocess a sample in the format that a custom dataset returns."""
         whole = sample.read(given)
-        parsed = whole.crop_and_convert(self._data.size, self._data.channels)
+        parsed = whole.fit_and_convert(self._data.size, self._data.channels, self._steps.fit)
         self._note_losses(whole.shape[1:] if self._data.size else (), whole.losses(self._data.channels), name)
         kind = EIGHT_BITS if parsed.kind in sample.EIGHT_BITS else parsed.kind
         known = self._steps.kinds
@@ -199,12 +199,14 @@ class Preprocessor:
         if not has_colour and self._shape[0] == 3:
             self._remarks.add("grey, and given to a model that takes colour images", name)
 
-    def _note_losses(self, cropped_sides: Sequence[int], losses: Sequence[str], name: str) -> None:
-        for loss in [*([CROPPED] if len(set(cropped_sides)) > 1 else []), *losses]:
+    def _note_losses(self, sides: Sequence[int], losses: Sequence[str], name: str) -> None:
+        if len(set(sides)) > 1:
+            self._remarks.add(FITTED[self._steps.fit], name)
+        for loss in losses:
             self._remarks.add(loss, name)
 
-    def _crop_side(self, image_side: int) -> int:
-        """Return the side of the reader's square crop. Images of a built-in dataset are resized afterwards."""
+    def _square_side(self, image_side: int) -> int:
+        """Return the side of the reader's square. Images of a built-in dataset are resized afterwards."""
         return image_side if self._steps.origin == "built_in" else self._shape[1]
 
     def _to_sample(self, pixels: np.ndarray) -> torch.Tensor:

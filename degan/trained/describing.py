@@ -35,7 +35,7 @@ from degan.training.task import has_classes
 
 # The settings that affect neither the network nor its inputs; and the data settings that do.
 _TRAINING_SETTINGS = ("name", "peers", "mode.", "bus.", "security.", "run.", "optimiser.", "script.", "keep_local")
-_INPUT_SETTINGS = ("name", "classes", "channels", "size", "window", "plane", "batch_size")
+_INPUT_SETTINGS = ("name", "classes", "channels", "size", "fit", "window", "plane", "batch_size")
 
 
 def from_checkpoint(
@@ -86,6 +86,8 @@ def from_checkpoint(
         others = [home.parent / f"w{worker}" for worker in trainers if worker != training.worker]
         steps = msgspec.structs.replace(steps, by_site=_scaled_by_site(settings, summary, others))
     has_images = kind == "generator" and len(sample_shape) == 3
+    if has_images:
+        steps = msgspec.structs.replace(steps, aspect=_aspect(settings, home, summary))
     units = units_of(steps, summary.scales if summary else ()) if has_images else None
     return Description(
         kind=kind,
@@ -99,6 +101,20 @@ def from_checkpoint(
         units=units or msgspec.UNSET,
         training=training,
         settings=_network_settings(settings),
+    )
+
+
+def _aspect(settings: Experiment, home: Path, summary: DatasetSummary | None) -> float | None:
+    """The proportions of a generator's samples, if its data was stretched. Raises DataError if they are lost."""
+    if settings.data.fit != "stretch" or settings.data.aspect:
+        return settings.data.aspect
+    # Workers that infer them share one dataset, and a mixture's `home` may not exist.
+    for found in (summary, *map(read_summary, home.parent.glob("w[0-9]*"))):
+        if found is not None and found.aspect:
+            return found.aspect
+    raise DataError(
+        f"{home / history.SUMMARY} has the proportions of the stretched images, but is missing or damaged; restore it, "
+        "or add data.aspect to the run's experiment.yaml"
     )
 
 

@@ -22,7 +22,7 @@ OF_CLASSIFIERS = ("classifier", "optimiser.lr")
 # Settings of data that comes from a site's files.
 OF_SITES = ("classes", "channels", "size", "window", "group_by", "label_file", "label_column", "label_map")
 OF_SITES += ("plane", "extra_images", "skip_unreadable", "archives", "zip_encoding", "train_on_all")
-OF_SITES += ("exclude", "masks", "part_folders", "file_column", "part_column", "per_site")
+OF_SITES += ("exclude", "masks", "part_folders", "file_column", "part_column", "per_site", "fit", "aspect")
 # The blocks that a setting or a value needs.
 BLOCKS = {
     "secure_sum": {"mode": {"name": "federated", "fraction": 1.0}},
@@ -37,6 +37,7 @@ BLOCKS = {
     "warm_start": {"regularisation": {"reconstruction": 1}},
     **{name: {"conditional": True} for name in ("class_statistics", "class_gain", "own_classes")},
     **{name: {"data": {"name": "folder"}} for name in OF_SITES},
+    "aspect": {"data": {"name": "folder", "fit": "stretch"}},
 }
 # The data that a kind of a block needs, and the classifier that ratings need.
 DATA = {"people": "femnist", "matrix_factorisation": "movielens"}

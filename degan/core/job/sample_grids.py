@@ -6,6 +6,7 @@ import numpy as np
 import torch
 
 from degan.data.base import Source
+from degan.data.proportions import generated_shape, resized_to
 from degan.metrics.copies import CopyCheck, crossed_out
 from degan.metrics.evaluators import conditional_generator
 from degan.settings.schema.experiment import Experiment
@@ -19,9 +20,10 @@ GRID_COLUMNS = 8
 
 
 def fakes(
-    settings: Experiment, learner: SteppedLearner, classes: Sequence[str], check: CopyCheck | None = None
+    settings: Experiment, learner: SteppedLearner, classes: Sequence[str], check: CopyCheck | None, aspect: float | None
 ) -> np.ndarray | None:
     """Generated samples, with the near-copies crossed out; None if they are neither images nor points."""
+    shape = generated_shape(learner.sample_shape, aspect)
     if (
         settings.conditional
         and _are_images(learner.sample_shape)
@@ -30,27 +32,37 @@ def fakes(
 
         def take(label: int, count: int) -> torch.Tensor | None:
             random = torch.Generator().manual_seed(spawn_seed(settings.seed, "grid", label))
-            return crossed_out(generator.draw(count, random, label), check) if label in generator.classes else None
+            if label not in generator.classes:
+                return None
+            return resized_to(crossed_out(generator.draw(count, random, label), check), shape)
 
-        return class_grid(classes, learner.sample_shape, take, "no site holds this class")
+        return class_grid(classes, shape, take, "no site holds this class")
 
     samples = learner.show(GRID_COLUMNS**2)
     if samples is None or not is_drawable(samples.shape[1:]):
         return None
-    return grid(crossed_out(samples, check), GRID_COLUMNS)
+    return in_proportion(crossed_out(samples, check), GRID_COLUMNS, aspect)
 
 
-def reals(settings: Experiment, source: Source, sample: Callable[[int], torch.Tensor]) -> np.ndarray:
+def reals(
+    settings: Experiment, source: Source, sample: Callable[[int], torch.Tensor], aspect: float | None
+) -> np.ndarray:
     """Training samples; `sample` is `degan.core.job.setup.Setup.sample_reals`."""
     if not (settings.conditional and _are_images(source.sample_shape)):
-        return grid(sample(GRID_COLUMNS**2), GRID_COLUMNS)
+        return in_proportion(sample(GRID_COLUMNS**2), GRID_COLUMNS, aspect)
+    shape = generated_shape(source.sample_shape, aspect)
     random = np.random.default_rng(spawn_seed(settings.seed, "reals"))
 
     def take(label: int, count: int) -> torch.Tensor | None:
         chosen = random.permutation(np.flatnonzero(source.labels == label))[:count]
-        return source.take(chosen) if len(chosen) else None
+        return resized_to(source.take(chosen), shape) if len(chosen) else None
 
-    return class_grid(tuple(source.classes), source.sample_shape, take, "none at this site")
+    return class_grid(tuple(source.classes), shape, take, "none at this site")
+
+
+def in_proportion(samples: torch.Tensor, columns: int, aspect: float | None) -> np.ndarray:
+    """A grid of the networks' samples, in which stretched images have their own proportions again."""
+    return grid(resized_to(samples, generated_shape(tuple(samples.shape[1:]), aspect)), columns)
 
 
 def _are_images(shape: tuple[int, ...]) -> bool:

@@ -45,7 +45,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, WORKER_COUNT_KEY, Checkpoint, data_identity
-from degan.storage.artifacts.image_grids import grid, is_drawable
+from degan.storage.artifacts.image_grids import is_drawable
 from degan.storage.artifacts.tensor_file import write_tensors
 from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.initial_weights import COPY
@@ -323,18 +323,21 @@ class Setup(Workload):
             valid = learner.measure(evaluator.validate) if validates else None
             return Evaluation(metrics, valid, confusion=evaluator.newest_confusion)
         pairs = evaluator.nearest
-        return Evaluation(metrics, validation_metric(metrics), None if pairs is None else grid(pairs, len(pairs) // 2))
+        nearest = None if pairs is None else sample_grids.in_proportion(pairs, len(pairs) // 2, self.found.aspect)
+        return Evaluation(metrics, validation_metric(metrics), nearest)
 
     def measure_snapshot(self) -> list[Metric]:
         has_tests = held_out.has_enough_test_samples(self.settings, self.found)
         return self.learner.measure(self.evaluator.evaluate) if has_tests else []
 
     def fakes(self) -> np.ndarray | None:
-        return sample_grids.fakes(self.settings, self.learner, self.classes, self._copy_check())
+        return sample_grids.fakes(self.settings, self.learner, self.classes, self._copy_check(), self.found.aspect)
 
     def reals(self) -> np.ndarray | None:
         sample = self.sample_reals
-        return None if sample is None else sample_grids.reals(self.settings, self.shard.source, sample)
+        return (
+            None if sample is None else sample_grids.reals(self.settings, self.shard.source, sample, self.found.aspect)
+        )
 
     def close(self) -> None:
         self.shard.close()

@@ -13,11 +13,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from PIL import Image, ImageOps
+from PIL import Image
 
 from degan.data.base import to_floats
 from degan.data.discarded import EXTRA_CHANNEL, GREYED, losses_of
-from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale, kind_of, make_upright, to_pixels
+from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale, kind_of, make_upright, to_pixels, to_square
+from degan.settings.schema.data import Fit
 
 # Two more kinds of values: 8-bit data that is not a PIL image, and floats that are not rescaled.
 BYTES, UNSCALED = "bytes", "free"
@@ -63,8 +64,8 @@ class ParsedSample(NamedTuple):
             return [*losses_of(self.values), *greyed]
         return [*([EXTRA_CHANNEL] if self.is_last and self.values.shape[2] == 4 else []), *greyed]
 
-    def crop_and_convert(self, size: int | None, channels: int | None) -> ParsedSample:
-        """Centre-crop and resize an image, and convert it to grey if `channels` is 1.
+    def fit_and_convert(self, size: int | None, channels: int | None, fit: Fit) -> ParsedSample:
+        """Make an image a square of `size`, and convert it to grey if `channels` is 1.
 
         Raises ValueError for a non-image.
         """
@@ -74,7 +75,7 @@ class ParsedSample(NamedTuple):
             raise ValueError(f"it is {format_shape(self.shape)}, but data.size and data.channels apply only to images")
         out_channels = 1 if channels == 1 else self.shape[0]
         if isinstance(self.values, Image.Image) and self.kind in EIGHT_BITS:
-            pixels = to_pixels(self.values, out_channels, {}, size)
+            pixels = to_pixels(self.values, out_channels, {}, size, fit=fit)
             image = Image.fromarray(pixels[0] if out_channels == 1 else pixels.transpose(1, 2, 0))
             return ParsedSample(kind_of(image.mode), image)
 
@@ -83,7 +84,11 @@ class ParsedSample(NamedTuple):
         if out_channels < len(planes):
             planes = np.tensordot(_LUMA, planes, axes=1)[None]
         if size is not None:
-            squares = (ImageOps.fit(Image.fromarray(one), (size, size), Image.Resampling.BILINEAR) for one in planes)
+            # The range of other values is not known yet, and the padding must not widen it.
+            black = 0.0 if self.kind == BYTES else float(planes.min())
+            squares = (
+                to_square(Image.fromarray(one), size, fit, Image.Resampling.BILINEAR, black=black) for one in planes
+            )
             planes = np.stack([np.asarray(square) for square in squares])
         return ParsedSample(self.kind, planes.round().astype(np.uint8) if self.kind == BYTES else planes)
 

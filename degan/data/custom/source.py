@@ -31,6 +31,7 @@ from degan.data.discarded import Discarded
 from degan.data.history import SampleRecord
 from degan.data.names import shown
 from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, to_pixels
+from degan.data.proportions import ImageSize, Proportions
 from degan.data.train_test import Past
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own, RunData
@@ -51,7 +52,7 @@ def own_data(data: Data) -> DataSet:
     # Workers of one run that are threads of one process share a dataset.
     run = re.sub(r"/w[0-9]+$", "", data.history) if isinstance(data, RunData) else ""
     ancestor = data.ancestor if isinstance(data, RunData) else ""
-    declared = data.classes, data.channels, data.size, data.window, data.label_map
+    declared = data.classes, data.channels, data.size, data.fit, data.aspect, data.window, data.label_map
     key = repr((run, data.folder, data.split, declared, data.group_by, data.label_column, data.is_external, ancestor))
     factory = user_code.part("dataset", "data.name")
     cache = _DATA_SETS.setdefault(factory, {})
@@ -173,7 +174,13 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
     classes, labels = _find_classes(datasets, train, test, data, past)
     train, labels[0] = classes.apply(train, labels[0], left_out)
     test, labels[1] = classes.apply(test, labels[1], left_out)
-    warnings = [*_value_warnings(ranges, shape, data), *discarded.warnings(), *classes.warnings]
+    proportions = Proportions(discarded.sizes, data)
+    warnings = [
+        *_value_warnings(ranges, shape, data),
+        *proportions.warnings(),
+        *discarded.warnings(),
+        *classes.warnings,
+    ]
 
     item_patients = None if patients is None else patients[0]
     (train, test), labels, split_warnings = _assign_parts(train, test, labels, is_single, item_patients, past)
@@ -203,6 +210,7 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
         read=lambda part: sources[part],
         parts="a seeded tenth is held out for testing" if is_single else "your own",
         values="; ".join(_rules(ranges, scales)),
+        proportions=proportions,
         scales=scales,
         left_out=left_out,
         warnings=[
@@ -358,14 +366,16 @@ class _Items:
         try:
             raw_sample, label = split_item(item, self.data.label_column)
             given = read(raw_sample)
-            sample = given.crop_and_convert(self.data.size, self.data.channels)
+            sample = given.fit_and_convert(self.data.size, self.data.channels, self.data.fit)
         except (TypeError, ValueError, RuntimeError, OSError, UsageError) as error:
             raise _sample_error(number, f"cannot be used: {' '.join(str(error).split())}") from None
         if sample.kind not in EIGHT_BITS and not np.isfinite(np.asarray(sample.values)).all():
             raise _sample_error(number, "has values that are not finite")
         if discarded is not None:
-            cropped_size = (given.shape[2], given.shape[1]) if self.data.size else None
-            discarded.add(f"sample {number}", cropped_size, given.losses(self.data.channels))
+            name = f"sample {number}"
+            discarded.add(name, given.losses(self.data.channels))
+            if self.data.size:
+                discarded.sizes.append(ImageSize(name, given.shape[2], given.shape[1]))
         return sample, label
 
 

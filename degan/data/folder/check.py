@@ -32,7 +32,7 @@ from degan.data.folder.image_format import ImageMetadata, ScanRequest, ValueRang
 from degan.data.folder.reading import Reading
 from degan.data.folder.tree import ImageFile
 from degan.data.names import error_line, shown
-from degan.data.pixels import COLOUR, WIDE_KINDS, kind_of, shows_colour
+from degan.data.pixels import COLOUR, WIDE_KINDS, kind_of, shows_colour, upright_size
 from degan.errors import CacheError, DataError
 from degan.utils.advancing import counted
 from degan.utils.atomic import write_atomically
@@ -41,7 +41,7 @@ from degan.utils.paths import cache_folder
 
 log = logging.getLogger(__name__)
 
-VERSION = 12  # The format version of the cached metadata; increment it when that changes.
+VERSION = 13  # The format version of the cached metadata; increment it when that changes.
 
 SKIP_UNREADABLE = "to leave out all unreadable images, set data.skip_unreadable: true"
 
@@ -218,7 +218,7 @@ def _scan_file(path: Path, file: ImageFile, reading: Reading, must_decode: bool)
                 return file.reader.scan(ScanRequest(local, stream, file.marks, digest, reading, must_decode))
         with Image.open(stream) as image:
             kind = kind_of(image.mode)
-            size = image.size
+            size = upright_size(image)
             losses = losses_of(image)
             try:
                 has_profile = transform_of(image) is not None

@@ -220,7 +220,7 @@ def loss_warnings(files: dict[ImageFile, ImageMetadata], channels: int) -> Itera
     discarded = Discarded()
     for file, metadata in files.items():
         is_greyed = metadata.kind == COLOUR and channels == 1 and not (metadata.values and metadata.values.looks_grey)
-        discarded.add(file.path, metadata.size, [*metadata.losses, *([GREYED] if is_greyed else [])])
+        discarded.add(file.path, [*metadata.losses, *([GREYED] if is_greyed else [])])
     return discarded.warnings()
 
 

@@ -35,11 +35,12 @@ from degan.data.formats import Formats
 from degan.data.names import shown
 from degan.data.pixels import COLOUR, CT, FILE_RANGE, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, decode, to_pixels
 from degan.data.preprocessing import Preprocessing
+from degan.data.proportions import ImageSize, Proportions
 from degan.data.scaling import Scaling
 from degan.data.train_test import Past
 from degan.errors import DataError
 from degan.migrations import unrecorded_folders
-from degan.settings.schema.data import Data, Own
+from degan.settings.schema.data import Data, Fit, Own
 from degan.utils import memory
 from degan.utils.paths import outer_path
 
@@ -133,7 +134,7 @@ def _build(
     )
     current, changes = history.update_history(before, record, parts.assignment.matches)
     properties = _FolderProperties(
-        root, parts.names, current.channels, current.scales, current.digests[-1], reading, model, dict(files)
+        root, parts.names, current.channels, current.scales, current.digests[-1], reading, data.fit, model, dict(files)
     )
     sizes = sorted({metadata.size for metadata in files.values()}, key=lambda size: (math.prod(size), size))
 
@@ -149,6 +150,7 @@ def _build(
     except DataError as error:
         warnings.append(listing.unused_validation(error))
 
+    proportions = Proportions([ImageSize(file.path, *metadata.size) for file, metadata in files.items()], data)
     scale_warnings = list(header_rules.ct_warnings(files, properties.scales, data))
     if not data.window and (problem := ranges.ct_without_window(properties.scales)):
         scale_warnings.append(Unsettled(problem))
@@ -158,11 +160,13 @@ def _build(
         values=_describe_scaling(files, properties.scales),
         root=root,
         sizes=(sizes[0], sizes[-1]),
+        proportions=proportions,
         scales=properties.scales,
         left_out=listed.left_out,
         warnings=[
             *warnings,
             *layout_warnings.file_warnings(files, {} if model else properties.scales),
+            *proportions.warnings(),
             *layout_warnings.loss_warnings(files, properties.channels),
             *([] if model else scale_warnings),
             *([UNUSED_WINDOW] if data.window and not scales else []),
@@ -223,6 +227,7 @@ class _FolderProperties:
     scales: dict[str, Scale]
     digest: str
     reading: Reading
+    fit: Fit
     model: Preprocessing | None
     files: dict[ImageFile, ImageMetadata]
 
@@ -287,7 +292,8 @@ class FolderSource(Source):
         # Keeps this key of cached networks apart from that of a decoder that made transparent pixels black.
         has_alpha = any(EXTRA_CHANNEL in metadata.losses for metadata in self._common.files.values())
         background = [b"on white"] if has_alpha else []
-        return [repr(sorted(self._common.scales.items())).encode(), self._content, *model, *background]
+        fit = [] if self._common.fit == "crop" else [self._common.fit.encode()]
+        return [repr(sorted(self._common.scales.items())).encode(), self._content, *model, *background, *fit]
 
     def sample_digests(self) -> np.ndarray:
         return as_digests(self.file_digests)
@@ -316,7 +322,7 @@ class FolderSource(Source):
         path = self._common.root / file.path
         scales = self._common.scales_of(file)
         try:
-            return decode_file(path, file, frames, self.sample_shape, scales, self._common.reading)
+            return decode_file(path, file, frames, self.sample_shape, scales, self._common.reading, self._common.fit)
         except Exception as error:  # The decoders raise many exception types.
             raise unreadable_error(path, error) from None
 
@@ -328,15 +334,16 @@ def decode_file(
     sample_shape: tuple[int, ...],
     scales: dict[str, Scale],
     reading: Reading,
+    fit: Fit,
 ) -> list[np.ndarray]:
     """Decode frames of a file of any format, each as uint8 `sample_shape`. The decoders may raise any exception."""
     if file.reader is None:
         with open_file(path, file.member) as stream:
-            return [decode(stream, sample_shape, scales, reading.applies_profiles)]
+            return [decode(stream, sample_shape, scales, reading.applies_profiles, fit)]
     channels, size, _ = sample_shape
     with on_disk(path, file.member) as local:
         images = file.reader.images(local, scales, frames, reading)
-        return [to_pixels(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
+        return [to_pixels(Image.fromarray(image), channels, {}, size, aspect, fit) for image, aspect in images]
 
 
 def _scales(ranges: Ranges, files: dict[ImageFile, ImageMetadata], data: Data, is_site: bool) -> dict[str, Scale]:

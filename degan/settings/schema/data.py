@@ -23,6 +23,7 @@ FILE_SETTINGS = (
 # The values of `label_column`, `part_column` and `group_by` that are not column names.
 FOLDER, NONE = "folder", "none"
 
+Fit = Literal["crop", "pad", "stretch"]
 Text = Annotated[str, msgspec.Meta(min_length=1)]
 Value = Annotated[float, msgspec.Meta(ge=-1e30, le=1e30)]
 
@@ -105,9 +106,9 @@ class Own(Settings, frozen=True, tag_field="kind", tag="own"):
 class Data(Settings, frozen=True):
     """The data that the workers train on.
 
-    `classes`, `channels`, `size` and `window` declare the data of all sites. `root`, `label_map` and the settings
-    from `exclude` to `group_by` say how one site's files map onto that, and may differ between workers. With the split
-    `own` so may `batch_size`.
+    `classes`, `channels`, `size`, `fit` and `window` declare the data of all sites. `root`, `label_map` and the
+    settings from `exclude` to `group_by` say how one site's files map onto that, and may differ between workers.
+    With the split `own` so may `batch_size`.
     """
 
     name: Literal[
@@ -148,6 +149,12 @@ class Data(Settings, frozen=True):
     """`1` converts all images to grey, `3` to colour. Without a value: inferred."""
     size: AgreedIfSet[Annotated[int, msgspec.Meta(ge=4, le=1024)] | None] = None
     """Side of the square images, also of a custom dataset. Without a value: the model's `image_size`."""
+    fit: AgreedIfSet[Fit] = "crop"
+    """How [an image that is not square](data.md#images-that-are-not-square) becomes one: `crop` keeps its centre, `pad`
+    adds black bars, and `stretch` resizes each side on its own."""
+    aspect: AgreedIfSet[Annotated[float, msgspec.Meta(ge=0.01, le=100)] | None] = None
+    """With `fit: stretch`, the width of generated images divided by their height, such as `1.5`. Without a value: that
+    of the median image."""
     window: AgreedIfSet[tuple[Value, Value] | None] = None
     """The values that become black and white in images of more than 8 bits, such as `[-1000, 400]`."""
     plane: AgreedIfSet[Literal["axial", "coronal", "sagittal"] | None] = None
@@ -289,6 +296,14 @@ class Data(Settings, frozen=True):
                     f"({', '.join(classes)}); write YOUR_LABEL: CLASS"
                 )
 
+    def _check_fit(self) -> None:
+        if self.fit != "crop" and self.name not in SITE_DATASETS:
+            raise SettingsError(f"data.fit: applies only to data.name folder or own, not {self.name}; remove it")
+        if self.fit != "crop" and self.name == "own" and not self.size:
+            raise SettingsError("data.fit: a custom dataset's images are made square only by data.size; set that too")
+        if self.aspect and self.fit != "stretch":
+            raise SettingsError(f"data.aspect: applies only to data.fit: stretch, not {self.fit}; set it to null")
+
     def check(self, workers: int = 1) -> None:
         """Refuse a declaration or a split that does not fit the data.
 
@@ -296,6 +311,7 @@ class Data(Settings, frozen=True):
             SettingsError: names the key.
         """
         self._check_declaration()
+        self._check_fit()
         if self.prefetch_factor and not self.num_workers:
             raise SettingsError("data.prefetch_factor: only loader workers read ahead; set data.num_workers too")
         if isinstance(self.root, tuple) and not isinstance(self.split, Own):

@@ -14,7 +14,7 @@ DINOV2 = "facebook/dinov2-small"
 Latent = Width
 """Dimension of the latent vector."""
 ImageSize = Annotated[int, msgspec.Meta(ge=4, le=256)]
-"""Height and width in pixels. Other images are cropped and resized."""
+"""Height and width in pixels. Other images are resized by `data.fit`."""
 CustomImageSize = Annotated[int, msgspec.Meta(ge=4, le=1024)]
 """Height and width in pixels of the images of built-in datasets. Custom data keeps its size."""
 Features = Annotated[str, msgspec.Meta(pattern=HUB_NAME, description="a name on the hub, as owner/model")]
@@ -26,7 +26,7 @@ class Lsgan(Settings, frozen=True, tag_field="name", tag="lsgan"):
 
     latent: Latent = 100
     image_size: Literal[32, 64] = 32
-    """Height and width in pixels. Other images are cropped and resized."""
+    """Height and width in pixels. Other images are resized by `data.fit`."""
     norm_eps: Rate = 0.8
     """Epsilon of the BatchNorm layers; the released FeGAN code has this large one."""
 
@@ -38,7 +38,7 @@ class Dcgan(Settings, frozen=True, tag_field="name", tag="dcgan"):
     width: Width = 32
     """Feature maps at the largest resolution. Deeper layers have multiples of it."""
     image_size: Literal[32, 64] = 32
-    """Height and width in pixels. Other images are cropped and resized."""
+    """Height and width in pixels. Other images are resized by `data.fit`."""
 
 
 class Mlp(Settings, frozen=True, tag_field="name", tag="mlp"):
@@ -55,7 +55,7 @@ class Degan(Settings, frozen=True, tag_field="name", tag="degan"):
 
     latent: Latent = 100
     image_size: Literal[28] = 28
-    """Height and width in pixels. Other images are cropped and resized."""
+    """Height and width in pixels. Other images are resized by `data.fit`."""
 
 
 class ResnetGan(Settings, frozen=True, tag_field="name", tag="resnet"):
@@ -65,7 +65,7 @@ class ResnetGan(Settings, frozen=True, tag_field="name", tag="resnet"):
     width: Width = 64
     """Feature maps at the largest resolution. With 32 pixels all layers have as many."""
     image_size: Literal[32, 64, 128] = 32
-    """Height and width in pixels. Other images are cropped and resized."""
+    """Height and width in pixels. Other images are resized by `data.fit`."""
 
 
 class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
@@ -76,8 +76,8 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     """The generator's feature maps at 32 pixels."""
     head_width: Width = 64
     """Feature maps of each of the discriminator's heads."""
-    image_size: Literal[32, 64, 128, 256] = 32
-    """Height and width in pixels. Other images are cropped and resized."""
+    image_size: Literal[32, 64, 128, 256, 512] = 32
+    """Height and width in pixels. Other images are resized by `data.fit`."""
     features: Features = RESNET
     pixel_head: AgreedIfSet[Annotated[int, msgspec.Meta(ge=0, le=100)]] = 0
     """Weight of an extra head on the pixels, which sees colour and class. The other heads together have weight 1. 0
@@ -100,7 +100,7 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     scales: AgreedIfSet[Literal[3, 4, 5]] = 3
     """The discriminator's heads: on the stem of the ResNet and on its first stages. Later stages see larger shapes."""
     two_stages: AgreedIfSet[bool] = False
-    """For 128 or 256 pixels: the first 60% of the run trains a generator of 64 pixels, and the rest an upsampler,
+    """From 128 pixels on: the first 60% of the run trains a generator of 64 pixels, and the rest an upsampler,
     on crops. See [large images](gans.md#large-images)."""
 
 
@@ -108,7 +108,7 @@ class PrivateGenerator(Settings, frozen=True, tag_field="name", tag="private"):
     """A generator from noisy sums, for `privacy.epsilon`; see [Privacy](privacy.md#the-private-recipes)."""
 
     image_size: Literal[32] = 32
-    """Height and width in pixels. Other images are cropped and resized."""
+    """Height and width in pixels. Other images are resized by `data.fit`."""
     features: Features = RESNET
     symmetry: Literal["none", "mirror", "dihedral"] = "none"
     """`mirror` if left and right change no class; `dihedral` if no flip or quarter turn does."""
@@ -132,7 +132,7 @@ class GnLenet(Settings, frozen=True, tag_field="name", tag="gn_lenet"):
     """decentralizepy's GN-LeNet: three 5 x 5 convolutions with GroupNorm and one dense layer."""
 
     image_size: Annotated[int, msgspec.Meta(ge=8, le=256)] = 28
-    """Height and width in pixels. Other images are cropped and resized."""
+    """Height and width in pixels. Other images are resized by `data.fit`."""
 
 
 class Cnn(Settings, frozen=True, tag_field="name", tag="cnn"):
@@ -152,14 +152,14 @@ class Resnet(Settings, frozen=True, tag_field="name", tag="resnet"):
     norm: Literal["group", "batch"] = "group"
     """GroupNorm, or BatchNorm, whose running statistics are averaged at sync points."""
     image_size: Annotated[int, msgspec.Meta(ge=8, le=256)] = 32
-    """Height and width in pixels. Other images are cropped and resized."""
+    """Height and width in pixels. Other images are resized by `data.fit`."""
 
 
 class Pretrained(Settings, frozen=True, tag_field="name", tag="pretrained"):
     """A linear discriminant on the features of a pretrained ResNet-18, from one sum over all sites."""
 
     image_size: Annotated[int, msgspec.Meta(ge=16, le=512)] = 64
-    """Height and width in pixels. Other images are cropped and resized."""
+    """Height and width in pixels. Other images are resized by `data.fit`."""
     features: Features = RESNET
     """The name on huggingface.co of a ResNet-18 with torchvision's parameter names."""
     shrinkage: Annotated[float, msgspec.Meta(ge=1e-6, le=1)] = 0.1
@@ -172,7 +172,7 @@ class PrivateClassifier(Settings, frozen=True, tag_field="name", tag="private"):
     """A dense layer on pretrained features from noisy sums; see [Privacy](privacy.md#the-private-recipes)."""
 
     image_size: Annotated[int, msgspec.Meta(ge=16, le=512)] = 64
-    """Height and width in pixels. Other images are cropped and resized."""
+    """Height and width in pixels. Other images are resized by `data.fit`."""
     features: Features = RESNET
 
 

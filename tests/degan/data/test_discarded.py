@@ -7,11 +7,13 @@ import pytest
 from PIL import Image
 
 from degan.data.custom.source import build_data_set
-from degan.data.discarded import CROPPED, EXTRA_CHANNEL, GREYED, NARROWED
+from degan.data.discarded import EXTRA_CHANNEL, GREYED, NARROWED
+from degan.data.proportions import FITTED
 from degan.settings.schema.data import Data
 from tests.support.pictures import found_in, save_dicom
 
 COUNT = 12
+CROPPED = FITTED["crop"]
 
 
 def noise(*shape: int, dtype: str = "uint8") -> np.ndarray:

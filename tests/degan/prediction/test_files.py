@@ -86,10 +86,11 @@ def write_unusual_images(folder: Path, has_8_bits: bool) -> int:
     return len(images)
 
 
-@pytest.mark.parametrize("has_8_bits", [True, False])
-def test_the_guide_predicts_with_onnx_runtime_alone(has_8_bits, run, photos, predicted, tmp_path):
+@pytest.mark.parametrize(("has_8_bits", "fit"), [(True, "crop"), (False, "crop"), (False, "pad"), (True, "stretch")])
+def test_the_guide_predicts_with_onnx_runtime_alone(has_8_bits, fit, photos, predicted, tmp_path):
     if not has_8_bits:
-        run = trained(tmp_path / "run", photos := dataset(tmp_path / "data", write_tiff))
+        photos = dataset(tmp_path / "data", write_tiff)
+    run = trained(tmp_path / "run", photos, fit=fit)
     (snippet,) = re.findall(r"```python\n(# with_onnx.py\n.*?)```", GUIDE.read_text(), re.DOTALL)
     assert "import degan" not in snippet and "torch" not in snippet
     exec(snippet, names := {"__name__": "guide"})

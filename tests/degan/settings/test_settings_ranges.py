@@ -94,6 +94,8 @@ TABLE = {
     "data.classes": Row((), (["a", "b"], [0, 1], []), ("a", ["a", "a"], [1, "1"], [""], [True], None)),
     "data.channels": Row(None, (None, 1, 3), (0, 2, "1", True)),
     "data.plane": Row(None, (None, "axial", "coronal", "sagittal"), ("oblique", 1)),
+    "data.fit": Row("crop", ("crop", "pad", "stretch"), ("centre", None)),
+    "data.aspect": Row(None, (None, 0.01, 100.0), (0, 101, "3:2")),
     "data.per_site": Row((), ([], ["window", "plane"]), (["size"], "window")),
     "data.extra_images": Row(
         (), ([], ["localisers", "screens", "secondary_captures", "masks", "burned_in_text"]), (["x"], "masks")
@@ -139,7 +141,7 @@ TABLE = {
     "model[projected].latent": whole(64, *WIDTH),
     "model[projected].width": whole(16, *WIDTH),
     "model[projected].head_width": whole(64, *WIDTH),
-    "model[projected].image_size": Row(32, (32, 64, 128, 256), (16, 512, "32", None)),
+    "model[projected].image_size": Row(32, (32, 64, 128, 256, 512), (16, 1024, "32", None)),
     "model[projected].features": Row("timm/resnet18.a1_in1k", ("a/b",), ("resnet18", "../b", "a/b/c", 1, None)),
     "model[resnet].latent": whole(128, *WIDTH),
     "model[resnet].width": whole(64, *WIDTH),

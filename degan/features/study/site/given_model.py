@@ -34,7 +34,7 @@ from degan.training.names import CLASSIFIER, DISCRIMINATOR, network_of
 from degan.training.protocol import Learner
 
 # The data settings that change a network's input.
-PREPROCESSING = "data.size", "data.window", "data.plane"
+PREPROCESSING = "data.size", "data.fit", "data.window", "data.plane"
 
 
 def build_learner(
