@@ -56,7 +56,7 @@ NETWORKS = "generator", "discriminator", "classifier", "model"
 # The settings of the block `data` that locate and describe a dataset.
 DATASET_KEYS = (
     *("root", "download", "classes", "channels", "size", "window", "plane", "extra_images", "label_map"),
-    "per_site",
+    *("per_site", "fit", "aspect"),
     *FILE_SETTINGS,
 )
 # Above this size, copying the frozen parameters would dominate a run's peak memory.

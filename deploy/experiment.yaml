@@ -17,6 +17,8 @@ data:
   classes: []
   channels: null
   size: null
+  fit: crop
+  aspect: null
   window: null
   plane: null
   per_site: []

@@ -29,6 +29,8 @@ stringData:
       classes: []
       channels: null
       size: null
+      fit: crop
+      aspect: null
       window: null
       plane: null
       per_site: []
@@ -241,7 +243,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-f929ac2d --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-e65235bb --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

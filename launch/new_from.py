@@ -25,7 +25,7 @@ _FREE = ("class_gain", "class_gain_fades_after")
 # What says which images a run reads.
 _DATA_KEYS = (
     *("root", "download", "classes", "channels", "window", "plane", "extra_images", "label_map", "train_on_all"),
-    "per_site",
+    *("per_site", "fit", "aspect"),
     *FILE_SETTINGS,
 )
 

@@ -65,6 +65,8 @@ COMMENTS = {
     "batch_size": "batch size per worker",
     "classes": "the classes of all sites; a site may hold a subset, and other labels are skipped",
     "channels": "1 converts all images to grey, 3 to colour",
+    "fit": "how images become square",
+    "aspect": "with fit: stretch, the width of generated images divided by their height",
     "window": "the value range, from black to white, of images with more than 8 bits",
     "group_by": "the column, the DICOM field or `folder` that identifies the patient",
     "exclude": "files and folders that are not read: [scouts, '*_old.png']",

@@ -95,7 +95,10 @@ def new(parser: ArgumentParser) -> None:
         "--kind", choices=("photos", "drawings"), help="the GAN's recipe; scans are photos; default: by the images"
     )
     parser.add_argument(
-        "--size", type=int, choices=(32, 64, 128, 256), help="the side of a GAN's images; default: by images and time"
+        "--size",
+        type=int,
+        choices=(32, 64, 128, 256, 512),
+        help="the side of a GAN's images; default: by images and time",
     )
     parser.add_argument(
         "--from", dest="earlier", metavar="RUN", help="fine-tune this run's GAN, with its size and width"

@@ -21,6 +21,7 @@ from degan.data.custom.sample import format_shape
 from degan.data.formats import EIGHT_BITS
 from degan.data.names import few
 from degan.data.pixels import Scale
+from degan.data.proportions import generated_shape
 from degan.datasets import dataset, prepare
 from degan.errors import UsageError
 from degan.features.privacy import cards
@@ -50,6 +51,11 @@ from degan.utils.spelling import short_list
 
 _MAX_CLASSES = 30
 _RESAMPLING_TIMEOUT_S = 60.0
+_FITS = {
+    "crop": "its central square resized",
+    "pad": "padded to a square with black and resized",
+    "stretch": "stretched on both sides",
+}
 _OUTPUTS = {
     "logits": "one logit for each class; their softmax is the probabilities",
     "probabilities": "one probability for each class",
@@ -126,7 +132,7 @@ def _usage_section(described: Description) -> Iterator[str]:
     if described.kind != "generator" and steps.origin == "dataset":
         yield "The samples come from a custom dataset, whose own preprocessing is not in this file."
     if described.kind != "generator" and steps.mode and steps.mean is not None:
-        sized = f", its central square resized to {steps.size} pixels ({steps.resize})" if steps.size else ""
+        sized = f", {_FITS[steps.fit]} to {steps.size} pixels ({steps.resize})" if steps.size else ""
         yield f"An image is converted to {steps.mode}{sized}, and scaled by (pixels - {steps.mean}) / {steps.std}."
     if wide := {kind: scale for kind, scale in steps.scales.items() if kind != EIGHT_BITS}:
         yield f"Black and white in data of more than 8 bits: {'; '.join(f'{a}, {b}' for a, b in wide.items())}."
@@ -143,7 +149,7 @@ def _usage_section(described: Description) -> Iterator[str]:
     if described.outputs in _OUTPUTS:
         yield f"Output: {_OUTPUTS[described.outputs]}."
     elif described.kind == "generator":
-        yield f"Output: samples of {format_shape(described.sample_shape)}."
+        yield f"Output: samples of {format_shape(generated_shape(described.sample_shape, steps.aspect))}."
     if described.units is not msgspec.UNSET:
         black, white = described.units.window
         yield (

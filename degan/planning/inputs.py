@@ -50,7 +50,7 @@ class Dataset(NamedTuple):
 
     Attributes:
         train: the training samples of each class.
-        side: the shorter side of the median image.
+        side: the shorter side of the median image; the longer one if images are padded.
         kind: the recipe that a folder's images suggest.
         declared: the settings of `data` that let other sites map their images onto these.
         guessed: the settings of `data` that replace the reader's guesses.
@@ -58,6 +58,7 @@ class Dataset(NamedTuple):
         has_many_bits: whether the images have more than 8 bits.
         listing_s: the time in which the run finds and checks the files, once they are cached.
         lines: the description for the user.
+        copies: the training samples that repeat another's image, and that `samples` leaves out.
     """
 
     classes: tuple[str, ...]
@@ -73,10 +74,11 @@ class Dataset(NamedTuple):
     listing_s: float = 0.0
     lines: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    copies: int = 0
 
     @property
     def samples(self) -> int:
-        return sum(self.train)
+        return sum(self.train) - self.copies
 
 
 class StepCosts(NamedTuple):

@@ -14,7 +14,7 @@ GAN_VALIDATION = 0.1
 BY_HAND_TIMEOUT_S = 600
 EXCHANGES: dict[Kind, Exchange] = {"drawings": "gradient_parts", "photos": "update_parts"}
 SHARED_EXCHANGES: dict[Kind, Exchange] = {"drawings": "shared_gradient_parts", "photos": "shared_update_parts"}
-SIZES: dict[Kind, tuple[int, ...]] = {"drawings": (32, 64), "photos": (32, 64, 128, 256)}
+SIZES: dict[Kind, tuple[int, ...]] = {"drawings": (32, 64), "photos": (32, 64, 128, 256, 512)}
 
 
 def blocks_for(options: Options, workers: int, kind: Kind | None) -> Blocks:

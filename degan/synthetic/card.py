@@ -86,7 +86,7 @@ class DatasetCard:
                 "Membership test": self._membership(),
                 "Not checked": self._not_checked(),
             }
-        channels, height, width = self.sampler.sample_shape
+        channels, height, width = self.sampler.written_shape
         kind = {1: "grey", 3: "colour"}.get(channels, f"{channels}-channel")
         blocks = [
             "\n".join([*header, "---"]),

@@ -9,6 +9,7 @@ import torch
 
 from degan.data.base import Batch
 from degan.data.names import few, normal, shown
+from degan.data.proportions import generated_shape
 from degan.data.units import Units, has_wide_files
 from degan.errors import UsageError
 from degan.models.class_mixture import ClassMixture, with_member_of
@@ -51,6 +52,7 @@ class StoredGenerator:
         truncation: the factor of all latents; a lower one gives more typical and less varied samples.
         is_mixture: whether the latents also select one of several generators.
         likeness: the DINOv2 metrics that the run has recorded for it, as sentences.
+        aspect: the proportions of its training images, if they were stretched.
     """
 
     settings: Experiment
@@ -67,6 +69,12 @@ class StoredGenerator:
     truncation: float = 1.0
     is_mixture: bool = False
     likeness: Sequence[str] = ()
+    aspect: float | None = None
+
+    @property
+    def written_shape(self) -> tuple[int, ...]:
+        """The shape in which the user gets a sample. The checks take `sample_shape`."""
+        return generated_shape(self.sample_shape, self.aspect)
 
     @classmethod
     def load(
@@ -124,6 +132,7 @@ class StoredGenerator:
             units_caveat=_units_caveat(saved.description),
             is_mixture=mixture is None and isinstance(saved.network, ClassMixture),
             likeness=_recorded_likeness(run, saved),
+            aspect=saved.description.preprocessing.aspect,
         )
 
     def with_options(self, options: DrawOptions) -> StoredGenerator:

@@ -70,7 +70,7 @@ def draw(
         batches = sampler.batches(count, seed, labels, balanced)
     else:
         count, batches = count * interpolate, sampler.paths(count, interpolate, seed, labels)
-    return SampleStream(count, sampler.sample_shape, batches, sampler.classes, sampler.units, interpolate)
+    return SampleStream(count, sampler.written_shape, batches, sampler.classes, sampler.units, interpolate)
 
 
 @reading_once()

@@ -7,6 +7,7 @@ import msgspec
 import torch
 
 from degan.data.data_set import Reader
+from degan.data.proportions import restore_in
 from degan.models.custom import trial_samples
 from degan.models.endings import remove_corrections, without_corrections
 from degan.storage.artifacts import model_file
@@ -40,7 +41,8 @@ def export(read: Reader, saved: Saved, out: Path) -> tuple[Description, float | 
         return described, export_formats.write(called, called.inputs, out, described.as_metadata(), is_relative=True)
 
     described = _describe(saved)
-    with without_corrections(saved.network):
+    aspect = described.preprocessing.aspect
+    with without_corrections(saved.network), restore_in(saved.network, saved.sample_shape, aspect):
         # Logits may have any magnitude.
         is_relative = described.kind != "generator"
         inputs = _trial_inputs(saved)
@@ -60,6 +62,7 @@ def load_for_user(path: Path, worker: int | None, model: Name | None, step: int 
         saved = Saved.load(path, worker, model, step)
         described = _describe(saved)
         network = remove_corrections(saved.network)
+        restore_in(network, saved.sample_shape, described.preprocessing.aspect)
 
     # Plain values, so that a copy or a pickle of a custom network needs nothing of degan.
     previous = vars(network).get("degan_description")

@@ -19,6 +19,8 @@ data:
   classes: []
   channels: null
   size: null
+  fit: crop
+  aspect: null
   window: null
   plane: null
   per_site: []

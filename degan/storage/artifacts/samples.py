@@ -29,6 +29,7 @@ from PIL import Image
 
 from degan.data.base import Batch
 from degan.data.folder.label_lists import SINGLE_CLASS
+from degan.data.proportions import resized_to
 from degan.data.units import WINDOW_KEY, Units
 from degan.errors import UsageError
 from degan.storage.artifacts.class_names import safe_folder_names
@@ -50,7 +51,7 @@ class SampleStream:
 
     Attributes:
         count: the total number of samples, at least 1.
-        shape: the shape of one sample, (C, H, W) or (2,).
+        shape: the shape of one sample, (C, H, W) or (2,). The squares of stretched data are resized to it.
         batches: a total of `count` samples in [-1, 1] on any device, with their labels on the CPU.
         classes: the names of the classes; empty if the generator is not conditional (all labels are then 0).
         units: the units in which images are stored; None for 8 bits.
@@ -76,7 +77,8 @@ class SampleStream:
     @property
     def arrays(self) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """The batches as they are stored: (batch, H, W, C) or float32 (batch, 2), and int64 (batch,)."""
-        for samples, labels in self.batches:
+        for drawn, labels in self.batches:
+            samples = resized_to(drawn, self.shape)
             if self.units is not None:
                 yield self.units.restore(samples.cpu().float().numpy()).transpose(0, 2, 3, 1), labels.numpy()
             else:
