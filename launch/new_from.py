@@ -32,7 +32,7 @@ _LISTED_STEPS = 20
 # What says which images a run reads.
 _DATA_KEYS = (
     *("root", "download", "classes", "channels", "window", "plane", "extra_images", "label_map", "train_on_all"),
-    "per_site",
+    *("per_site", "fit", "aspect"),
     *FILE_SETTINGS,
 )
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import torch
 
 from degan.data.names import few, normal, shown
+from degan.data.proportions import generated_shape
 from degan.data.units import Units, has_wide_files
 from degan.errors import UsageError
 from degan.models.private_generator import Generator as PrivateGenerator
@@ -44,6 +45,7 @@ class StoredGenerator:
         units_caveat: why the samples of wide images lack units, or why these are doubtful; "" if there is no reason.
         truncation: the factor of all latents; a lower one gives more typical and less varied samples.
         likeness: the DINOv2 metrics that the run has recorded for it, as sentences.
+        aspect: the proportions of its training images, if they were stretched.
     """
 
     settings: Experiment
@@ -60,6 +62,12 @@ class StoredGenerator:
     units_caveat: str = ""
     truncation: float = 1.0
     likeness: Sequence[str] = ()
+    aspect: float | None = None
+
+    @property
+    def written_shape(self) -> tuple[int, ...]:
+        """The shape in which the user gets a sample. The checks take `sample_shape`."""
+        return generated_shape(self.sample_shape, self.aspect)
 
     @classmethod
     def load(
@@ -117,6 +125,7 @@ class StoredGenerator:
             units=saved.description.units or None,
             units_caveat=_units_caveat(saved.description),
             likeness=_recorded_likeness(run, saved),
+            aspect=saved.description.preprocessing.aspect,
         )
 
     def with_options(self, options: DrawOptions) -> StoredGenerator:

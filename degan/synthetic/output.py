@@ -67,7 +67,7 @@ def draw(sampler: StoredGenerator, options: DrawOptions, label: int | None, bala
         UsageError: the latents do not fit the generator, or are too few for an interpolation.
     """
     steps = options.interpolate
-    stream = SampleStream(options.draws, sampler.sample_shape, (), sampler.classes, sampler.units, steps)
+    stream = SampleStream(options.draws, sampler.written_shape, (), sampler.classes, sampler.units, steps)
     if not options.is_chosen:
         labels = sampler.drawn if label is None else (label,)
         if steps is None:
