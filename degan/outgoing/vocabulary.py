@@ -2,7 +2,8 @@
 
 Any message may quote the data, also one of a library, so the words that stay are listed and not those that go. A word
 stays if degan's messages, the run's settings or the user's code contain it: the reader has these already. A number
-stays if it is a count, a step or a measurement, that is, if it is short and stands between such words.
+stays if it is a count, a step or a measurement, that is, if it is short and stands between such words, or if it
+stands in parentheses where one of degan's messages formats a count.
 
     data: left out: 1 no image (tumour/Erika_Mustermann.pdf)   ->   data: left out: 1 no image (***)
 """
@@ -29,16 +30,18 @@ _NUMBER_LIST = re.compile(r"\b\d[\d.]*(, \d[\d.]*)+")
 _TERM = re.compile(r"w\d{1,3}|[A-Za-z_.]*(Error|Exception|Warning)")
 _FRAME = re.compile(r'\s*File "[^"]+\.py", line \d+, in [\w<>]+|Traceback \(most recent call last\):')
 _ERROR_LINE = re.compile(r"degan\.worker: |[A-Za-z_.]*(Error|Exception)\b")
+# In a message's source: up to two words, and a count in parentheses. Only counts have a thousands separator.
+_COUNT_FIELD = re.compile(r"((?:[\w.]+ )?[\w.]+ \()\{[^{}]+:,\}\)")
 _MASKS = re.compile(rf"{re.escape(MASK)}([ ,]+{re.escape(MASK)})+")
 
 
 @functools.cache
-def _degan_words() -> frozenset[str]:
-    """The words of degan's strings, without its docstrings."""
+def _degan_messages() -> tuple[frozenset[str], tuple[str, ...]]:
+    """The words of degan's strings, without its docstrings, and the phrases that introduce a count in parentheses."""
     root = Path(__file__).resolve().parents[2]
     sources = (path.read_text(encoding="utf-8") for name in PACKAGES for path in (root / name).rglob("*.py"))
-    literals = " ".join(literal for source in sources for literal in _LITERAL.findall(source))
-    return frozenset(_WORD.findall(literals))
+    literals = "\n".join(literal for source in sources for literal in _LITERAL.findall(source))
+    return frozenset(_WORD.findall(literals)), tuple(set(_COUNT_FIELD.findall(literals)))
 
 
 class Vocabulary:
@@ -51,7 +54,8 @@ class Vocabulary:
 
     def __init__(self, settings: str, known: Iterable[str] = ()) -> None:
         words = {word for text in (settings, *known) for word in _WORD.findall(text)}
-        self._words = _degan_words().union(words, map(os.path.expanduser, words))
+        degan_words, self._count_phrases = _degan_messages()
+        self._words = degan_words.union(words, map(os.path.expanduser, words))
         self._keys = set(re.findall(r"(\w+):", settings))
 
     def censor(self, text: str) -> str:
@@ -76,6 +80,9 @@ class Vocabulary:
         by_end = {word.end(): word[0] for word in words}
 
         def censored(word: re.Match[str]) -> str:
+            is_enclosed = line.endswith(self._count_phrases, 0, word.start()) and line.startswith(")", word.end())
+            if is_enclosed and _SHORT_NUMBER.fullmatch(word[0]):
+                return word[0]
             before = by_end.get(word.start() - 1, "") if line.endswith(" ", 0, word.start()) else ""
             after = by_start.get(word.end() + 1, "") if line.startswith(" ", word.end()) else ""
             return word[0] if self._is_known(word[0]) or self._is_count(before, word[0], after) else MASK

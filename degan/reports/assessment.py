@@ -4,13 +4,13 @@ A symptom of the training takes precedence. Otherwise the worst worker's curve o
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
 from degan.reports.blocks import Status
 from degan.reports.labels import Labels
-from degan.reports.text import count, many, seconds, short, word
-from degan.storage.runs import facts, final_weights, metrics, symptoms
+from degan.reports.text import at_step, count, many, seconds, short, word
+from degan.storage.runs import facts, final_weights, losses, metrics, symptoms
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import planned_steps
@@ -23,6 +23,8 @@ DISTANCE_TOLERANCE, TOLERANCE = 0.05, 0.01
 RECENT_FRACTION = 0.25
 # Fewer evaluations show no trend; the first may be that of the untrained model.
 MIN_TREND_POINTS = 5
+# The status line names this many workers that have dropped out.
+MAX_LOSSES = 3
 
 
 class Assessment(NamedTuple):
@@ -35,35 +37,50 @@ class Assessment(NamedTuple):
 IMPROVING = Assessment("still improving", "good")
 
 
-def status_of(run: Run, now: RunState) -> Status:
-    step = now.step
+def status_of(run: Run, now: RunState, censor: Callable[[str], str] = str) -> Status:
+    """`censor` gets the sentences that may quote an error."""
     trained_s = facts.seconds(run)
-    unit = Labels.of(run.experiment).step
-    is_unfinished = now.steps is not None and now.name != "finished"
     if now.left_s is not None:
         time = f"about {duration(now.left_s)} left"
     else:
         time = f"{duration(trained_s) if trained_s > 10 else seconds(trained_s)} training time" if trained_s else ""
-    is_early = now.name == "finished" and run.experiment is not None and (now.steps or 0) < run.experiment.run.steps
-    is_early &= now.steps != planned_steps(worker.line for worker in run.workers.values())
-    assessment = assess_run(run)
+    assessment = assess_run(run, now.step)
     if assessment == IMPROVING and now.name != "running":
         assessment = assessment._replace(text=f"{assessment.text} at the end")
-    return Status(
-        name=now.name,
-        why=now.why,
-        share=1.0 if now.name == "finished" else min(1.0, step / now.steps) if now.steps else None,
-        steps=f"{count(step)} of {count(now.steps or 0)} {unit}s"
-        if is_unfinished
-        else many(step, unit) + (" (ended early)" if is_early else ""),
-        time=time,
-        assessment=assessment.text,
-        tone=assessment.tone,
-    )
+
+    lost = losses.lost_workers(run)
+    sentences = [one.sentence for one in lost[:MAX_LOSSES]]
+    if now.why and not any(sentence.startswith(now.why.rstrip(".")) for sentence in sentences):
+        sentences.insert(0, now.why)
+    if len(lost) > MAX_LOSSES:
+        sentences.append(f"And {count(len(lost) - MAX_LOSSES)} more.")
+    without = ""
+    if lost and now.name in ("running", "finished"):
+        labels = Labels.of(run.experiment)
+        without = f"without {labels.name(lost[0].worker) if len(lost) == 1 else many(len(lost), labels.worker)}"
+
+    share, steps = _progress(run, now)
+    why = " ".join([*map(censor, sentences), *losses.consequences(run, lost)])
+    return Status(now.name, why, share, steps, time, assessment.text, assessment.tone, without=without)
 
 
-def assess_run(run: Run) -> Assessment:
-    """The most severe symptom of a run, or else the trend of its primary metric."""
+def _progress(run: Run, now: RunState) -> tuple[float | None, str]:
+    """The completed share of the run, if known, and its text in the unit of the run's limit."""
+    unit = Labels.of(run.experiment).step
+    if now.name == "finished":
+        is_early = run.experiment is not None and (now.steps or 0) < run.experiment.run.steps
+        is_early &= now.steps != planned_steps(worker.line for worker in run.workers.values())
+        return 1.0, many(now.step, unit) + (" (ended early)" if is_early else "")
+    if now.minutes is not None:
+        spent, total = now.minutes
+        return spent / total, f"{many(now.step, unit)}, {round(spent, 1):g} of {round(total, 1) or total:g} minutes"
+    if now.steps:
+        return min(1.0, now.step / now.steps), f"{count(now.step)} of {count(now.steps)} {unit}s"
+    return None, many(now.step, unit)
+
+
+def assess_run(run: Run, step: int | None = None) -> Assessment:
+    """The most severe symptom of a run, or else the trend of its primary metric; `step` is the one shown beside it."""
     if final_weights.disagreement(run.folder):
         return Assessment("the workers' final weights differ", "bad")
     for symptom in symptoms.detect(run, run.experiment):
@@ -75,11 +92,16 @@ def assess_run(run: Run) -> Assessment:
         return Assessment("", "plain")
     name = facts.primary_metric(run) or ""
     points = facts.curve(run, name)
-    return assess_curve(name, points, facts.best(run, name) if run.best_steps else None, Labels.of(run.experiment).step)
+    chosen = facts.best(run, name) if run.best_steps else None
+    return assess_curve(name, points, chosen, Labels.of(run.experiment).step, step)
 
 
 def assess_curve(
-    name: str, points: Sequence[EvaluationPoint], chosen: EvaluationPoint | None = None, unit: str = "step"
+    name: str,
+    points: Sequence[EvaluationPoint],
+    chosen: EvaluationPoint | None = None,
+    unit: str = "step",
+    step: int | None = None,
 ) -> Assessment:
     """The trend of the metric `name`, or its last value. `points` are sorted; `chosen` is the best in validation."""
     if not points:
@@ -88,7 +110,7 @@ def assess_curve(
     if not math.isfinite(last.value):
         return Assessment(f"diverged: no finite value at {unit} {count(last.step)}", "bad")
     finite = [point for point in points if math.isfinite(point.value)]
-    last_value = Assessment(f"{word(name)} {short(last.value)}", "plain")
+    last_value = Assessment(f"{word(name)} {short(last.value)} {at_step(last.step, step, unit)}".strip(), "plain")
     has_trend = len(finite) >= MIN_TREND_POINTS
     if len(finite) < 2 or (chosen is not None and len({point.value for point in finite}) == 1):
         return last_value

@@ -41,6 +41,13 @@ class Code:
 
 
 @dataclass(frozen=True)
+class Lead:
+    """A sentence with the main result of what follows."""
+
+    text: str
+
+
+@dataclass(frozen=True)
 class Files:
     names: Sequence[str]
 
@@ -121,7 +128,7 @@ class Legend:
 
 @dataclass(frozen=True)
 class CaptionedImage:
-    """An image with its caption. `anchor` is unique in the page; linking to it enlarges the image."""
+    """An image with its caption. `anchor` is unique in the page."""
 
     image: RunImage
     anchor: str
@@ -155,10 +162,11 @@ class Status:
 
     Attributes:
         name: running, finished, stopped or failed.
-        why: the cause of a failure.
+        why: the workers that have dropped out, with the cause, and what follows for the others and the data.
         share: the fraction of completed steps; None if the total is unknown.
         tone: the colour of the assessment.
         faults: the text of the link to the faults; "" if there are none.
+        without: the workers that have dropped out of a run that has continued: `without worker 2`; otherwise "".
     """
 
     name: str
@@ -169,6 +177,16 @@ class Status:
     assessment: str
     tone: Literal["good", "plain", "doubt", "bad"]
     faults: str = ""
+    without: str = ""
+
+    @property
+    def title(self) -> str:
+        return f"{self.name.capitalize()} {self.without}".strip()
+
+    @property
+    def css(self) -> str:
+        """A run that lacks a worker or some data does not get the colour of success."""
+        return f"{self.name} doubt" if self.why and self.name != "failed" else self.name
 
 
 @dataclass(frozen=True)
@@ -194,6 +212,7 @@ type Block = (
     | Heading
     | Alert
     | Code
+    | Lead
     | Files
     | Table
     | Figure

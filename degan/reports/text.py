@@ -125,6 +125,11 @@ def format_step(value: float) -> str:
     return count(value) if value == int(value) else short(value)
 
 
+def at_step(measured: int, shown: int | None, unit: str = "step") -> str:
+    """`at step 500` for a value that stands beside another step than its own; otherwise ""."""
+    return "" if shown in (None, measured) else f"at {unit} {count(measured)}"
+
+
 def time_unit(longest_s: float) -> tuple[str, float]:
     """The unit of a time axis, and the seconds in one unit."""
     return next((unit for unit in (("s", 1), ("min", 60)) if longest_s <= 120 * unit[1]), ("h", 3600))

@@ -30,7 +30,7 @@ from degan.errors import without_passwords
 LOG = "log.txt"
 # The machine-readable start and end events, next to a log; see `degan.storage.runs.events`.
 EVENTS = "events.jsonl"
-EventName = Literal["started", "finished", "stopped", "failed", "lost", "warning"]
+EventName = Literal["started", "finished", "stopped", "failed", "lost", "alone", "returned", "warning"]
 # What a worker does instead of training steps.
 Activity = Literal["evaluation", "baseline", "hang", "saving", "stopping"]
 WARNING_PREFIX = "! "
@@ -274,6 +274,11 @@ class Log:
         """
         progress = ({} if done is None else {"done": round(done, 3)}) | ({"part": part} if part else {})
         self._append_event("activity", {"activity": activity, **progress})
+
+    def record_resume(self, command: str, run: Path) -> None:
+        """Record a `degan.storage.runs.events.ResumeRecord`."""
+        fields = {"command": without_passwords(command), "directory": str(Path.cwd()), "folder": str(run.resolve())}
+        self._append_event("resume", fields)
 
     def record_weights(self, fields: dict[str, Any]) -> None:
         """Record a `degan.storage.runs.final_weights.FinalWeights`."""

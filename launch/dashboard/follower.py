@@ -101,4 +101,4 @@ class Follower:
         return RemoteRun(self._file, default_file.load_without_code(self._file))
 
     def _open_mirror(self, number: int | None, settings: Experiment) -> Mirror:
-        return Mirror(self.folder, settings)
+        return Mirror(self.folder, settings, records_ends=True)

@@ -1,6 +1,7 @@
 """The dashboard's cache of runs. A run is read again when its files change, once for all visitors."""
 
 import contextlib
+import hashlib
 import math
 import os
 import threading
@@ -19,7 +20,8 @@ from degan.reports.pages.overview import render_row
 from degan.reports.pages.run_page import render_sections, subtitle
 from degan.reports.text import count, many
 from degan.storage.runs import state
-from degan.storage.runs.folder import METRICS, STATS, Run, RunReader, change_stamp, read_latest
+from degan.storage.runs.folder import METRICS, STATS, Run, RunReader, change_stamp, read_latest, worker_folders
+from degan.utils.logs import LOG
 
 # The interval at which a run's files are polled.
 LOOK_S = 1.0
@@ -30,7 +32,7 @@ RENDER_BUDGET_S = 0.25
 # After this time the list is served with the rows read so far; the others follow.
 READ_BUDGET_S = 2.0
 # The number of cached pages; each may have megabytes of images.
-MAX_CACHED_PAGES = 4
+MAX_CACHED_PAGES = 16
 NO_RUN = "No run yet. A run appears here when its workers have written their first lines."
 
 
@@ -63,14 +65,19 @@ class Parts:
 
 
 class CachedPage:
-    """The page of one run; each log record is read only once."""
+    """The page of one run; each log record is read only once.
+
+    Attributes:
+        start: changes if another run replaces this one in its folder.
+    """
 
     def __init__(self, folder: Path) -> None:
-        self.title = self.subtitle = ""
+        self.subtitle = self.start = ""
         self._reader = RunReader(folder)
         self._parts = Parts()
         self._run: Run | None = None
         self._stamp: object = None
+        self._states: object = None
         self._is_drawn = False
         self._polled_s = self._draw_at_s = -math.inf
         self._lock = threading.Lock()
@@ -84,15 +91,24 @@ class CachedPage:
         return self._parts.now()
 
     def _refresh(self) -> None:
-        current_stamp = change_stamp(self._reader.folder)
+        folder = self._reader.folder
+        if (start := _start_of(folder)) != self.start:
+            # New files may have the inodes of the deleted ones, and the reader would continue in their middle.
+            self.start = start
+            self._reader = RunReader(folder)
+            self._run = self._states = None
+        current_stamp = change_stamp(folder)
         if self._run is None or current_stamp != self._stamp:
             self._run = self._reader.read()
             self._stamp = current_stamp
             self._is_drawn = False
-            self.title = self._run.name
             self.subtitle = subtitle(self._run)
-        if self._is_drawn or time.monotonic() < self._draw_at_s:
-            # A worker that is killed changes no file.
+
+        # A worker that is killed changes no file. All sections show a new state at once, whatever that costs.
+        states = state.worker_states(self._run)
+        is_news = states != self._states
+        self._states = states
+        if not is_news and (self._is_drawn or time.monotonic() < self._draw_at_s):
             self._parts.put(render_sections(self._run, ["state"]))
             return
         began_s = time.thread_time()
@@ -106,6 +122,7 @@ class ListEntry:
     """The cache entry of one run in the list. Unread rows are due first, starting with the newest run."""
 
     folder: Path
+    label: str
     due_s: float
     stamp: object = None
     is_running: bool = False
@@ -140,6 +157,10 @@ class RunCache:
     def folder(self, name: str) -> Path:
         """The folder of a run. Raises KeyError: there is no such run."""
         return (self._rows.get(name) or self._list_runs(LOOK_S)[name]).folder
+
+    def label(self, name: str) -> str:
+        """As much of the path of a run as tells it from the others. Raises like `folder`."""
+        return (self._rows.get(name) or self._list_runs(LOOK_S)[name]).label
 
     def page(self, name: str) -> CachedPage:
         """The page of a run. Raises KeyError: there is no such run."""
@@ -209,11 +230,22 @@ class RunCache:
                 # The name is part of a URL, and a folder's name need not be UTF-8.
                 name = os.fsencode(label).decode(errors="replace").replace("/", "~")
                 known = self._rows.get(name)
-                rows[name] = known if known and known.folder == folder else ListEntry(folder, -_modified_s(folder))
+                is_known = known is not None and known.folder == folder
+                rows[name] = self._rows[name] if is_known else ListEntry(folder, label, -_modified_s(folder))
             self._list.put({f"run-{name}": Markup() for name in self._rows.keys() - rows.keys()})
             self._rows = rows
             self._listed_s = time.monotonic()
             return rows
+
+
+def _start_of(folder: Path) -> str:
+    """A digest of the first line that a run has written, which has its time; "" if there is none."""
+    homes = [folder, *worker_folders(folder).values()]
+    for path in (home / name for name in (LOG, STATS) for home in homes):
+        with contextlib.suppress(OSError), path.open("rb") as file:
+            if (line := file.readline()).endswith(b"\n"):
+                return hashlib.sha256(line).hexdigest()[:16]
+    return ""
 
 
 def _modified_s(folder: Path) -> float:

@@ -4,13 +4,14 @@
     /runs/NAME/                the report of a run, whose sections change as its files do
     /runs/NAME/w0/stats.jsonl  one of the files that the report names
     /runs/NAME/samples.png     its newest samples, for the list
-    /events, /runs/NAME/events the changed parts as server-sent events
+    /changes?since=VERSION     the parts of the list that have changed, as JSON; /runs/NAME/changes those of a run
     /compare?run=A&run=B       the page of `degan compare`
 
 A name is looked up among the known runs, and a file among those that the report links, which rules out path traversal.
 Every visitor needs a token, which the browser keeps as a cookie after its first visit.
 """
 
+import errno
 import hmac
 import ipaddress
 import json
@@ -19,20 +20,17 @@ import secrets
 import socket
 import tempfile
 import threading
-import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-import anyio
 import uvicorn
 from markupsafe import Markup
 from starlette.applications import Starlette
-from starlette.concurrency import run_in_threadpool
 from starlette.middleware import Middleware
 from starlette.middleware.trustedhost import TrustedHostMiddleware
 from starlette.requests import Request
-from starlette.responses import FileResponse, HTMLResponse, RedirectResponse, Response, StreamingResponse
+from starlette.responses import FileResponse, HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -51,8 +49,7 @@ CONTENT_SECURITY_POLICY = (
     "default-src 'none'; img-src 'self' data:; style-src 'unsafe-inline'; script-src 'self'; connect-src 'self'"
 )
 HEADERS = {"Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff", "Cache-Control": "no-store"}
-# The intervals of polling for changes, and of keep-alive messages on an idle connection.
-LOOK_S, KEEP_ALIVE_S = 1.0, 15.0
+MAX_PORT = 65535
 NOT_FOUND_ERRORS = (KeyError, UsageError, OSError)
 
 
@@ -69,18 +66,25 @@ def build(cache: RunCache, token: str | None = None, hosts: list[str] | None = N
         return _live_page("overview.html", "Runs", "", cache.overview())
 
     def run(request: Request) -> Response:
-        page = cache.page(request.path_params["name"])
+        name = request.path_params["name"]
+        page = cache.page(name)
         parts = page.parts()
-        return _live_page("live.html", page.title, page.subtitle, parts)
+        return _live_page("live.html", cache.label(name), page.subtitle, parts, page.start)
 
-    async def events(request: Request) -> Response:
-        name = request.path_params.get("name")
-        last_id = request.headers.get("Last-Event-ID") or request.query_params.get("since", "")
-        since = int(last_id) if last_id.isdecimal() and len(last_id) < 20 else 0
-        get_parts = cache.overview if name is None else lambda: cache.page(name).parts()
-        return StreamingResponse(
-            _stream_changes(request, get_parts, since), media_type="text/event-stream", headers=HEADERS
-        )
+    def changes(request: Request) -> Response:
+        seen = request.query_params.get("since", "")
+        since = int(seen) if seen.isdecimal() and len(seen) < 20 else 0
+        if (name := request.path_params.get("name")) is None:
+            parts = cache.overview()
+            start = ""
+        else:
+            page = cache.page(name)
+            parts = page.parts()
+            start = page.start
+        changed = {name: part.html for name, part in parts.items() if part.version > since}
+        # The name of a folder need not be UTF-8, which the ASCII escapes of `json` allow.
+        content = json.dumps({"start": start, "version": _newest_version(parts), "parts": changed})
+        return Response(content, media_type="application/json", headers=HEADERS)
 
     def samples(request: Request) -> Response:
         folder = cache.folder(request.path_params["name"])
@@ -110,12 +114,12 @@ def build(cache: RunCache, token: str | None = None, hosts: list[str] | None = N
 
     routes = [
         Route("/", overview),
-        Route("/events", events),
+        Route("/changes", changes),
         Route("/live.js", script),
         Route("/favicon.ico", lambda request: Response(status_code=204)),
         Route("/compare", compare),
         Route("/runs/{name}/", run),
-        Route("/runs/{name}/events", events),
+        Route("/runs/{name}/changes", changes),
         Route("/runs/{name}/samples.png", samples),
         Route("/runs/{name}/{file:path}", file),
     ]
@@ -130,32 +134,12 @@ def _newest_version(parts: Mapping[str, Part]) -> int:
     return max(part.version for part in parts.values())
 
 
-async def _stream_changes(request: Request, get_parts: Callable[[], dict[str, Part]], since: int) -> AsyncIterator[str]:
-    """Stream the parts that have changed since a version, until the browser disconnects."""
-    sent_s = time.monotonic()
-    while not await request.is_disconnected():
-        try:
-            parts = await run_in_threadpool(get_parts)
-        except NOT_FOUND_ERRORS:
-            yield "event: gone\ndata: \n\n"
-            return
-        changed = {name: part.html for name, part in parts.items() if part.version > since}
-        if changed:
-            since = _newest_version(parts)
-            yield f"id: {since}\ndata: {json.dumps(changed)}\n\n"
-            sent_s = time.monotonic()
-        elif time.monotonic() - sent_s > KEEP_ALIVE_S:
-            yield ": alive\n\n"
-            sent_s = time.monotonic()
-        await anyio.sleep(LOOK_S)
-
-
 def _is_inside(folder: Path, path: Path) -> bool:
     """Whether a file is inside a folder after resolving symbolic links."""
     return path.resolve().is_relative_to(folder.resolve())
 
 
-def _live_page(template: str, title: str, subtitle: str, parts: Mapping[str, Part]) -> Response:
+def _live_page(template: str, title: str, subtitle: str, parts: Mapping[str, Part], start: str = "") -> Response:
     html = render(
         template,
         title=title,
@@ -164,6 +148,7 @@ def _live_page(template: str, title: str, subtitle: str, parts: Mapping[str, Par
         policy=CONTENT_SECURITY_POLICY,
         parts={name: part.html for name, part in parts.items()},
         version=_newest_version(parts),
+        start=start,
     )
     return _page(html)
 
@@ -225,8 +210,10 @@ def serve(
         follow: creates the follower of such a file, with the arguments of `Follower`.
 
     Raises:
-        UsageError: a folder is missing, a file names no nodes, or the port is taken.
+        UsageError: a folder is missing, a file names no nodes, or the port is invalid or taken.
     """
+    if not 0 <= port <= MAX_PORT:
+        raise UsageError(f"--port {port}: expected a number from 1 to {MAX_PORT}, or 0 for any free port")
     if not roots and not nodes:
         roots = ["runs"]
     nodes = [*nodes, *filter(os.path.isfile, roots)]
@@ -245,7 +232,10 @@ def _serve(cache: RunCache, bind: str, port: int, log: Log) -> int:
         family = socket.AF_INET6 if ":" in bind else socket.AF_INET
         listener = socket.create_server((bind, port), family=family, reuse_port=False)
     except OSError as error:
-        why = os.strerror(error.errno) if error.errno else error
+        is_address = not error.errno or error.errno < 0 or error.errno == errno.EADDRNOTAVAIL
+        if is_address:
+            raise UsageError(f"--bind {bind}: not an address of this machine; use 127.0.0.1 or 0.0.0.0") from None
+        why = os.strerror(error.errno or 0)
         raise UsageError(f"cannot listen on {bind}, port {port}: {why}; choose another --port") from None
     host = f"[{bind}]" if ":" in bind else bind
     # Other machines cannot connect to a wildcard address.

@@ -133,6 +133,7 @@ def run(plan: HostsPlan, log: Output) -> int:
             for place in remote.places:
                 place.resume = os.getcwd(), *plan.resume_words
             remote.save()
+            log.record_resume(remote.resume_command, plan.out)
             return _conclude(plan, remote, *_watch(plan, remote, interrupts, log), log)
         except TakenOverError:
             log.log("another launcher watches the run from now on; the workers train on")
@@ -286,4 +287,6 @@ def _conclude(plan: HostsPlan, remote: RemoteRun, outcome: RunOutcome, board: Pr
         elif not plan.resume:
             remote.end(lambda place: True)
 
+    # The command now leaves out the hosts that were lost.
+    log.record_resume(remote.resume_command, plan.out)
     return local.conclude(remote.resume_command, plan.out, board, log, outcome, gather, plan.code)

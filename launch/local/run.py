@@ -152,6 +152,7 @@ def _start(
     for line in needs.data_notices:
         log.log(line)
     log_start(log, plan.experiment, plan.resume, folder.path)
+    log.record_resume(plan.resume_command, folder.path)
 
 
 def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> None:
@@ -266,10 +267,7 @@ def conclude(
         or have_all_died
         or any((row.record.step or 0) < row.total for row in rows)
     ):
-        if any(folder.glob("w*/checkpoints/[!.]*")):
-            log.log(f"to resume: {resume_command}")
-        else:
-            log.log(f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}")
+        log.log(next_command.to_resume(folder, resume_command))
     elif has_result and settings:
         longer = next_command.to_extend(folder, settings, resume_command.removesuffix(" latest"))
         for line in filter(None, [longer, next_command.after_finish(folder, settings, code)]):

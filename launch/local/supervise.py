@@ -75,6 +75,7 @@ class Supervisor:
         self._activities: dict[int, ActivityTracker] = {}
         self._needed_at = time.monotonic()
         self._notices: set[str] = set()
+        self._returned: set[int] = set()
 
     def run(self) -> RunOutcome:
         """Watch until all workers have ended, including workers restarted by hand."""
@@ -144,9 +145,17 @@ class Supervisor:
                     self._notices.add(notice)
                     self._log.warn(f"warning of w{worker.number}: {notice.removeprefix('warning: ')}")
 
+    def _record_returns(self) -> None:
+        """On other hosts only the launcher sees that a worker was restarted by hand."""
+        adopted = {worker.number for worker in self._fleet.adopted}
+        for number in sorted(adopted - self._returned):
+            self._log.record("returned", number)
+        self._returned = adopted
+
     def _refresh(self) -> None:
         self._update()
         self._show_notices()
+        self._record_returns()
         for server in self._servers.newly_dead() if self._servers else ():
             how = processes.describe_exit(server.process.returncode)
             lines = "".join(f"\n  {text}" for text in server.last_lines()[-3:])
@@ -161,27 +170,25 @@ class Supervisor:
 
     def _log_died(self, worker: WorkerProcess) -> None:
         self._lost.append(worker)
-        self._log.record("lost", worker.number)
         if worker.lost_because:
+            self._log.record("lost", worker.number, f"worker {worker.number} is lost: {worker.lost_because}")
             return
+        why = f"worker {worker.number} died: {worker.describe_exit()}"
+        self._log.record("lost", worker.number, why)
         others = self._others()
-        self._log.log(
-            f"worker {worker.number} died: {worker.describe_exit()}{others}. "
-            f"Its log: {worker.log}\nrestart it with: {worker.restart_command}"
-        )
+        self._log.log(f"{why}{others}. Its log: {worker.log}\nrestart it with: {worker.restart_command}")
 
     def _log_alone(self, worker: WorkerProcess) -> None:
         self._alone.append(worker)
-        self._log.record("lost", worker.number)
-        self._log.log(
-            f"worker {worker.number} has lost all of its peers and ended alone "
-            f"({processes.describe_exit(worker.code)}). Its log: {worker.log}"
-        )
+        why = f"worker {worker.number} has lost all of its peers and ended alone"
+        self._log.record("alone", worker.number, why)
+        self._log.log(f"{why} ({processes.describe_exit(worker.code)}). Its log: {worker.log}")
 
     def _log_tolerated_failure(self, worker: WorkerProcess) -> None:
         self._failed.append(worker)
         others = self._others()
         last_line = strip_timestamp("".join(worker.last_lines()[-1:]))
+        self._log.record("lost", worker.number, f"worker {worker.number} has failed ({worker.describe_exit()})")
         self._log.log(f"worker {worker.number} has failed{others}: {last_line}")
 
     def _log_failed(self, worker: WorkerProcess, how: str, suffix: str = "") -> None:

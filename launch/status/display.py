@@ -10,6 +10,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from degan.settings.schema.run import UNLIMITED_STEPS
 from degan.utils.durations import duration
 from degan.utils.grouping import grouped
 from degan.utils.logs import redirect_to_devnull
@@ -216,6 +217,8 @@ class LiveDisplay:
 
 
 def _progress_text(progress: RunProgress) -> str:
+    if progress.total == UNLIMITED_STEPS:
+        return f"{progress.stage}  step {progress.step:,}  {duration(progress.elapsed_s)} so far".strip()
     if progress.stage:
         return f"{progress.stage}  step {progress.step:,} of {progress.total:,}  {duration(progress.elapsed_s)} so far"
     left = (

@@ -10,7 +10,7 @@ from typing import Any
 from degan.errors import UsageError
 from degan.reports.labels import Labels
 from degan.settings import load
-from degan.storage.runs import facts, final_weights, lock, state
+from degan.storage.runs import facts, final_weights, lock, losses, resume_command, state
 from degan.storage.runs.folder import METRICS, SETTINGS, Run, RunReader, check_single_run, read_latest
 from degan.storage.runs.records import WorkerRecord
 from degan.utils.durations import duration
@@ -22,6 +22,8 @@ from launch.hosts import control, places
 from launch.status import table
 from launch.status.progress import WorkerRow
 from launch.status.watch import WATCH_S, WIDTH, Snapshot, Summary
+
+ACTIVE = ("training", "queued", "starting")
 
 
 def snapshots(folder: Path, is_watched: bool) -> Iterator[Snapshot]:
@@ -62,7 +64,7 @@ def _folder_snapshot(folder: Path, reader: RunReader) -> Snapshot:
         from launch.status import newcomers
 
         return _run_snapshot(run, joined=newcomers.records(run.experiment))
-    return _run_snapshot(run)
+    return _run_snapshot(run, has_hints=True)
 
 
 def _host_snapshots(folder: Path, is_watched: bool) -> Iterator[Snapshot]:
@@ -90,25 +92,25 @@ def _run_snapshot(
     states: Mapping[int, str] = MappingProxyType({}),
     notes: Sequence[str] = (),
     joined: Sequence[Mapping[str, Any]] = (),
+    has_hints: bool = False,
 ) -> Snapshot:
-    """`states` are those that the folder cannot show; `joined` are `launch.status.newcomers.records`."""
+    """`states` are those that the folder cannot show; `joined` are `launch.status.newcomers.records`.
+
+    With `has_hints`, the text of a run that has ended names the command that continues it.
+    """
     for one in joined:
         if (number := one["worker"]) in run.absent or number not in run.workers:
             run.absent.pop(number, None)
             run.workers[number] = WorkerRecord(number)
             run.workers[number].add(one["stats"])
             states = {**states, number: one["state"]}
-    rows = [
-        WorkerRow(
-            worker,
-            run.planned_steps or 0,
-            run,
-            states.get(number) or state.worker_state(run, number),
-            settings=run.experiment,
-            saved=state.stopped_at(run, number),
-        )
-        for number, worker in run.workers.items()
-    ]
+    live = [number for number, name in states.items() if name in ACTIVE]
+    known = state.worker_states(run, live)
+    rows = []
+    for number, worker in run.workers.items():
+        now = known.get(number, state.WorkerState("training" if lock.is_held(run.folder) else "stopped"))
+        name = states.get(number) or now.name
+        rows.append(WorkerRow(worker, run.planned_steps or 0, run, name, settings=run.experiment, saved=now.saved))
     here = [row for row in rows if row.worker not in run.absent] or rows
     text = table.format_table(here, table.LIVE_COLUMNS, width=WIDTH)
     if len(here) < len(rows):
@@ -121,20 +123,23 @@ def _run_snapshot(
     run_state = state.run_state(run, [row.worker for row in rows if row.state == "training"])
     if run_state.left_s is not None:
         text += f"\nabout {duration(run_state.left_s)} left"
-    if run_state.why:
-        text += f"\n{run_state.why}"
+    lost = losses.lost_workers(run, live)
+    # The table and the line of lagging workers show those whose end has no known cause.
+    told = [known[one.worker].why or one.sentence for one in lost if known[one.worker].why or one.has_left]
+    told += losses.consequences(run, lost, live)
+    hints = resume_command.hints(run, run_state, lost) if has_hints else []
+    text = "\n".join([text, *told, *hints])
     workers = [{"worker": row.worker, "state": row.state, **row.record.line} for row in rows]
     for row, worker in zip(rows, workers, strict=True):
-        if row.state == "stopped" and row.saved:
+        if row.saved:
             worker["step"] = row.saved
     data = {"run": run.name, "steps": run.planned_steps, "workers": workers}
-    summary = Summary.of(run_state.why, *notes).join(table.summary(rows))
+    summary = Summary.of(*told, *notes).join(table.summary(rows))
     return Snapshot(
         text,
         data,
         summary,
-        all(row.state not in ("training", "queued", "starting") for row in rows)
-        and {row.state for row in rows} != {"unreachable"},
+        all(row.state not in ACTIVE for row in rows) and {row.state for row in rows} != {"unreachable"},
     )
 
 

@@ -9,15 +9,21 @@ import degan.settings
 from degan.errors import without_passwords
 from degan.reports.labels import Labels
 from degan.settings import Experiment
+from degan.storage.runs.events import POLLED_ENDS
 from degan.storage.runs.folder import METRICS, SETTINGS, STATS
 from degan.utils.atomic import write_atomically
-from degan.utils.logs import LOG, add_timestamps
+from degan.utils.logs import EVENTS, LOG, add_timestamps
 
 
 class Mirror:
-    """Writes the snapshots of `launch.status.remote` into a folder, which may already hold earlier snapshots."""
+    """Writes the snapshots of `launch.status.remote` into a folder, which may already hold earlier snapshots.
 
-    def __init__(self, folder: Path, settings: Experiment) -> None:
+    Args:
+        records_ends: record the workers that drop out as a launcher would. A study keeps its sites' states elsewhere.
+    """
+
+    def __init__(self, folder: Path, settings: Experiment, records_ends: bool = False) -> None:
+        self._records_ends = records_ends
         self.folder = folder
         self._labels = Labels.of(settings)
         # The last recorded state by worker, and the last recorded step by (worker, metric); "" means the statistics.
@@ -39,10 +45,20 @@ class Mirror:
                     self.folder / LOG,
                     add_timestamps(f"{self._labels.short(worker)}: {state}{f' ({why})' if why else ''}"),
                 )
+                if self._records_ends:
+                    self._record_state(worker, state, why)
             if self._is_new(worker, "", status["stats"]):
                 _append(self.folder / f"w{worker}" / STATS, json.dumps(status["stats"]) + "\n")
             for name, line in status["metrics"].items():
                 self._record_metric(worker, name, line)
+
+    def _record_state(self, worker: int, state: str, why: str) -> None:
+        event: dict[str, Any] = {"event": "returned", "worker": worker}
+        if state in POLLED_ENDS:
+            name = self._labels.name(worker)
+            sentence = f"{name} does not answer: {why}" if why else f"{name} is gone: it was stopped, or has died"
+            event |= {"event": state, "why": sentence}
+        _append(self.folder / EVENTS, json.dumps(event) + "\n")
 
     def _record_metric(self, worker: int, name: str, line: dict[str, Any]) -> None:
         if self._is_new(worker, name, line):

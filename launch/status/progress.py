@@ -4,13 +4,15 @@ import contextlib
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import degan.settings
 from degan.errors import UsageError
 from degan.reports.labels import Labels
 from degan.settings import Experiment
-from degan.storage.runs import choice, events, next_command
+from degan.settings.schema.run import UNLIMITED_STEPS
+from degan.storage.runs import choice, events, next_command, state
 from degan.storage.runs.events import ActivityTracker
 from degan.storage.runs.feed import RecordFeed
 from degan.storage.runs.folder import METRICS
@@ -65,9 +67,7 @@ class WorkerRow:
         """The step that the worker has reached. Its newest record may be of an earlier one."""
         if self.state == "finished":
             return self.ended or self.total
-        if self.state == "stopped" and self.saved:
-            return self.saved
-        return self.record.step or 0
+        return self.saved or self.record.step or 0
 
 
 class RunProgress(NamedTuple):
@@ -120,16 +120,25 @@ class ProgressBoard:
             # A run that now counts its steps may have the lines of an earlier budget.
             if planned and (row.settings is None or row.settings.run.budget):
                 row.total = planned
+            row.saved = None
             row.state = worker.state(seen=worker.stats.generation > 0)
-            # A worker that has stopped early ends without an error too.
-            end = events.worker_end_event(worker.stats.path.parent) if row.state == "finished" else None
-            if end is not None and end.name == "stopped":
-                row.state, row.saved = "stopped", end.step
+            if self._was_stopped(row, worker.stats.path.parent):
+                row.state = "stopped"
+                row.saved = state.stopped_at(worker.stats.path.parent)
             if row.state == "finished" and row.settings is not None and row.settings.run.early_stopping:
                 record = choice.read(worker.stats.path.parent)
                 row.ended = record.choice.ended if record else None
             activity.update()
             row.stage = worker.stage() if row.state == "starting" else _stage_of(row, activity)
+
+    def _was_stopped(self, row: WorkerRow, home: Path) -> bool:
+        """A worker that has stopped early ends without an error, unless the launcher has killed it on request."""
+        end = None
+        if row.state == "finished":
+            end = events.worker_end_event(home)
+        elif row.state == "died":
+            end = events.recorded_ends(self._folder.path).get(row.worker)
+        return end is not None and end.name == "stopped"
 
     def newest_samples(self) -> str:
         """As `next_command.newest_samples`."""
@@ -153,6 +162,8 @@ class ProgressBoard:
         left_s = None
         if self._first is not None and step > self._first[0]:
             left_s = (total - step) * (now_s - self._first[1]) / (step - self._first[0])
+        if total == UNLIMITED_STEPS:
+            left_s = None
         stages = {row.stage for row in rows if row.state == "training"}
         stage = "" if not stages or "" in stages else FINISHING if stages == {FINISHING} else EVALUATING
         return RunProgress(step, total, now_s - self._began_s, left_s, stage)

@@ -7,10 +7,11 @@ from typing import Any
 
 from degan.errors import UsageError
 from degan.settings import Experiment
-from degan.settings.credentials import access_of, first_with_secrets
+from degan.settings.credentials import access_of, first_with_secrets, secret_file
 from degan.settings.peers_wording import degan_wording
 from launch.status import newcomers, remote, remote_table
 from launch.status.watch import Snapshot
+from peers.bus.redis.diagnosis import OTHER_SECRET
 from peers.bus.redis.observer import NodeStatus, RunObserver
 from peers.bus.redis.tls import Access
 from peers.errors import BusError, SetupError
@@ -37,8 +38,7 @@ class RemoteRun:
         """
         with contextlib.closing(self._open_observer()) as observer:
             while True:
-                with degan_wording(is_leader=self.is_leader):
-                    statuses = observer.look()
+                statuses = self._look(observer)
                 is_reachable = not all(one.why for one in statuses)
                 yield self._seen(statuses, newcomers.statuses(self.settings) if is_reachable else {})
                 if every_s is None:
@@ -56,10 +56,20 @@ class RemoteRun:
     def ask_to_stop(self) -> list[int]:
         """Ask all workers to save and stop together; returns the connected workers. Raises UsageError like `looks`."""
         with contextlib.closing(self._open_observer()) as observer:
+            self._look(observer)
             try:
                 return sorted(observer.ask_to_stop())
             except BusError as error:
                 raise UsageError(str(error)) from None
+
+    def _look(self, observer: RunObserver) -> list[NodeStatus]:
+        """Raises UsageError if this machine's secret opens no node; waiting would not help."""
+        with degan_wording(is_leader=self.is_leader):
+            statuses = observer.look()
+        refusals = [one.why for one in statuses if one.code == OTHER_SECRET.code]
+        if refusals and all(one.why for one in statuses):
+            raise UsageError(f"{secret_file(self.settings)} is not the secret of this run: {refusals[0]}")
+        return statuses
 
     def _seen(self, statuses: Sequence[NodeStatus], joined: Mapping[int, NodeStatus]) -> dict[str, Any]:
         return remote.seen(self.settings, statuses, joined)

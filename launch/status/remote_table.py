@@ -30,7 +30,7 @@ def summary(look: Mapping[str, Any], settings: Experiment) -> Summary:
     states = table.summary(_rows(look, settings)).states
     labels = Labels.of(settings)
     positions = tuple(
-        f"{labels.short(one['worker'])} at {labels.step} {one['step']}/{look['steps']}"
+        f"{labels.short(one['worker'])} at {labels.step} {table.step_of(one['step'], look['steps'])}"
         for one in look["workers"]
         if one["state"] == "training"
     )
@@ -69,7 +69,7 @@ def _columns(workers: Mapping[int, Mapping[str, Any]]) -> tuple[Column, ...]:
     return (
         WORKER,
         STATE,
-        Column("step", lambda row: f"{workers[row.worker]['step']}/{row.total}"),
+        Column("step", lambda row: table.step_of(workers[row.worker]["step"], row.total)),
         Column("behind", lambda row: str(workers[row.worker]["behind"])),
         Column("steps/s", rate, unless="local_steps"),
         *table.time_columns(),

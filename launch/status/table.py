@@ -15,6 +15,7 @@ from degan.settings.schema.run import UNLIMITED_STEPS
 from degan.storage.runs import facts, likeness, metrics, symptoms
 from degan.storage.runs.facts import MetricSummary
 from degan.storage.runs.records import TRAFFIC_COUNTERS
+from degan.storage.runs.state import FAILURES
 from launch.status.progress import ProgressBoard, WorkerRow
 from launch.status.watch import Summary
 from peers.timesheet import TRAINING
@@ -59,8 +60,20 @@ def format_or_dash(value: float | None, text: Callable[[float], str]) -> str:
     return UNKNOWN if value is None else text(value)
 
 
+def step_of(step: int, total: int) -> str:
+    """`20/60`, or `20` while the length of the run is unknown."""
+    return str(step) if total == UNLIMITED_STEPS else f"{step}/{total}"
+
+
 def _step(row: WorkerRow) -> str:
-    return str(row.step) if row.total == UNLIMITED_STEPS else f"{row.step}/{row.total}"
+    return step_of(row.step, row.total)
+
+
+def _rate(row: WorkerRow) -> str:
+    """The current speed; a worker that has dropped out has none."""
+    if row.state in FAILURES:
+        return UNKNOWN
+    return format_or_dash(facts.rate(row.record, facts.RATE_WINDOW), short)
 
 
 def _staleness(row: WorkerRow) -> str:
@@ -180,12 +193,7 @@ LIVE_COLUMNS = (
     WORKER,
     STATE,
     STEP,
-    Column(
-        "steps/s",
-        lambda row: format_or_dash(facts.rate(row.record, facts.RATE_WINDOW), short),
-        unless="local_steps",
-        width=5,
-    ),
+    Column("steps/s", _rate, unless="local_steps", width=5),
     *time_columns(facts.RATE_WINDOW),
     _stats_column("round", "round", count, spare=9),
     # In a run with rounds, these two columns show problems first, so they are dropped late.

@@ -10,3 +10,14 @@ FLAGS = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "
 def open_browser(playwright):
     """The machine's Chromium; the caller closes it."""
     return playwright.chromium.launch(executable_path=CHROMIUM, args=[*FLAGS, "--disable-sync", "--no-first-run"])
+
+
+def drag(page, share: float) -> None:
+    """Drag the slider of the samples from its right end to a share of its width, and move the mouse away."""
+    box = page.locator(".film input").bounding_box()
+    middle = box["y"] + box["height"] / 2
+    page.mouse.move(box["x"] + box["width"] - 5, middle)
+    page.mouse.down()
+    page.mouse.move(box["x"] + share * box["width"], middle, steps=3)
+    page.mouse.up()
+    page.mouse.move(0, 0)

@@ -15,13 +15,17 @@ from typing import Any
 from degan.errors import UsageError
 from degan.reports.pages import cross_validation, data_differences
 from degan.reports.pages.data_differences import USER_DATASETS, DataComparison
-from degan.storage.runs import facts
+from degan.settings.dotted import MISSING, blocks_of, value_of
+from degan.settings.loading import PRIVATE
+from degan.storage.runs import facts, metrics
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import Run, check_single_run, read_run
 from degan.storage.runs.folds import CrossValidation
 from degan.utils.grouping import grouped
 
 REPEAT_KEYS = ("name", "seed")
+# The private settings, and their blocks, that only say where a run was or how its file was written.
+PLACE_KEYS = ("peers", "security", "data.root", "privacy.identities", "fitted", "settings_format", "script")
 
 
 @dataclass(frozen=True)
@@ -41,6 +45,17 @@ class ComparedRun:
     def points(self) -> list[EvaluationPoint]:
         """The curve of the row's metric; empty if nothing was measured."""
         return self.curves.get(self.metric, []) if self.metric else []
+
+    def shown_setting(self, key: str) -> Any:
+        """A setting's value, also a default that `settings` omits; `MISSING` if this run has no such setting."""
+        if key in self.settings:
+            return self.settings[key]
+        if self.run.experiment is None:
+            return MISSING
+        value: Any = blocks_of(self.run.experiment)
+        for name in key.split("."):
+            value = value.get(name, MISSING) if isinstance(value, dict) else MISSING
+        return value
 
     @property
     def first(self) -> float | None:
@@ -164,6 +179,18 @@ def by_data(entries: Sequence[ComparedRun]) -> dict[str, list[ComparedRun]]:
     return grouped((entry.data, entry) for entry in entries)
 
 
+def best_first(entries: Sequence[ComparedRun]) -> list[ComparedRun]:
+    """Sort by the latest value. Runs with the most common metric come first."""
+    votes = Counter(entry.metric for entry in entries if entry.metric)
+
+    def rank(entry: ComparedRun) -> tuple[int, str, float]:
+        name = entry.metric or ""
+        last = entry.last or 0.0
+        return -votes[name], name, last if metrics.is_lower_better(name) else -last
+
+    return sorted(entries, key=rank)
+
+
 def data_comparison(entries: Sequence[ComparedRun]) -> DataComparison:
     """What differs between the runs' data, and between their sites."""
     return DataComparison([data_differences.of_run(entry.run) for entry in entries], [one.label for one in entries])
@@ -212,6 +239,13 @@ def differences(entries: Sequence[ComparedRun]) -> dict[str, list[Any]]:
     }
 
 
+def private_differences(entries: Sequence[ComparedRun]) -> list[str]:
+    """The differing settings that workers need not agree on, such as `init_from` and `data.exclude`."""
+    blocks = [blocks_of(entry.run.experiment) for entry in entries if entry.run.experiment is not None]
+    keys = [key for key in PRIVATE if key not in PLACE_KEYS and key.partition(".")[0] not in PLACE_KEYS]
+    return [key for key in keys if len({json.dumps(value_of(one, key, None)) for one in blocks}) > 1]
+
+
 def _describe_groups(entries: Sequence[ComparedRun], max_terms: int = 6) -> list[str]:
     """Describe each configuration in a few words: `federated, sampling balanced, weighting kl`.
 
@@ -226,7 +260,7 @@ def _describe_groups(entries: Sequence[ComparedRun], max_terms: int = 6) -> list
             for key in differences([entries[index] for index in group]):
                 if key.startswith("mode.") == is_mode_pass:
                     for index in group:
-                        terms[index] += _describe_setting(key, entries[index].settings.get(key))
+                        terms[index] += _describe_setting(key, entries[index].settings.get(key, MISSING))
     texts = [", ".join([*each[:max_terms], *(["…"] if len(each) > max_terms else [])]) for each in terms]
     # An empty description, or one that is still not unique, gets the run's name.
     counts = Counter(texts)
@@ -238,6 +272,8 @@ def _describe_groups(entries: Sequence[ComparedRun], max_terms: int = 6) -> list
 
 def _describe_setting(key: str, value: Any) -> list[str]:
     last = key.rpartition(".")[2].partition(" ")[0]
-    if value is None or isinstance(value, list):
+    if value is MISSING or isinstance(value, list):
         return []
+    if value is None:
+        return [f"{last} null"]
     return [str(value) if last in ("name", "kind") else f"{last} {value}"]

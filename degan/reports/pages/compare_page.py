@@ -4,7 +4,6 @@ Runs on different data never share an axis. With many runs only the best are dra
 """
 
 import math
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,14 +11,14 @@ from pathlib import Path
 from degan.features.attack.compare_attacks import attacked, attacks_figure, attacks_table
 from degan.features.study.reports.page import stacked_table
 from degan.reports import svg, text
-from degan.reports.blocks import Block, CaptionedImage, Cell, Figure, Grid, Heading, Legend, Row, Table
+from degan.reports.blocks import Block, CaptionedImage, Cell, Figure, Grid, Heading, Lead, Legend, Row, Table
 from degan.reports.figures import needs_log_scale
 from degan.reports.page import render_page, write_page
 from degan.reports.pages import compare_data, cross_validation
-from degan.reports.pages.compare_data import ComparedRun, Group, by_data
-from degan.reports.pages.compare_tables import groups_table, runs_table, settings_table
+from degan.reports.pages.compare_data import ComparedRun, Group, best_first, by_data
+from degan.reports.pages.compare_tables import better_run, groups_table, runs_table, settings_table
 from degan.reports.sections.samples import has_private_reals
-from degan.reports.text import byte_size, count, finite, many, metric_label, or_dash, short, word
+from degan.reports.text import byte_size, count, finite, many, metric_label, short, word
 from degan.storage.runs import facts, images, metrics
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import REALS
@@ -70,11 +69,12 @@ def compare_page(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str
 
     styles: dict[str, int] = {}
     for number, (name, runs) in enumerate(sets.items()):
-        best = _best_first(runs)
+        best = best_first(runs)
         drawn = runs if len(runs) <= MAX_CURVES else best[:MAX_CURVES]
         styles |= _styles(groups, drawn)
         blocks += [
             Heading(f"On {name}"),
+            Lead(sentence) if (sentence := better_run(runs)) else None,
             *_samples(best, f"set-{number}", MAX_IMAGE_BYTES // len(sets)),
             f"The curves show the {len(drawn)} best of {many(len(runs), 'run')}." if len(drawn) < len(runs) else None,
             *_curves(drawn, styles),
@@ -83,18 +83,6 @@ def compare_page(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str
     blocks += [*_runs(entries, styles), *_groups(groups), *_settings(entries)]
     subtitle = f"{many(len(entries), 'run')}, {many(len(groups), 'setting')}"
     return render_page("Runs compared", subtitle, "degan compare", blocks)
-
-
-def _best_first(entries: Sequence[ComparedRun]) -> list[ComparedRun]:
-    """Sort by the latest value. Runs with the most common metric come first."""
-    votes = Counter(entry.metric for entry in entries if entry.metric)
-
-    def rank(entry: ComparedRun) -> tuple[int, str, float]:
-        name = entry.metric or ""
-        last = entry.last or 0.0
-        return -votes[name], name, last if metrics.is_lower_better(name) else -last
-
-    return sorted(entries, key=rank)
 
 
 def _styles(groups: Sequence[Group], drawn: Sequence[ComparedRun]) -> dict[str, int]:
@@ -109,9 +97,9 @@ def _styles(groups: Sequence[Group], drawn: Sequence[ComparedRun]) -> dict[str, 
     return styles
 
 
-def _samples(best_first: Sequence[ComparedRun], anchor: str, budget_bytes: int) -> Iterator[Block]:
+def _samples(ranked: Sequence[ComparedRun], anchor: str, budget_bytes: int) -> Iterator[Block]:
     """Real samples, and the newest samples of as many of the best runs as fit."""
-    shown = [entry for entry in best_first if not (has_private_reals(entry.run) and has_copies(entry.run))]
+    shown = [entry for entry in ranked if not (has_private_reals(entry.run) and has_copies(entry.run))]
     paths = [(entry, path) for entry in shown if (path := images.newest_samples(entry.run.folder))]
     fitting: list[CaptionedImage] = []
     for entry, path in paths[:MAX_IMAGES]:
@@ -119,7 +107,7 @@ def _samples(best_first: Sequence[ComparedRun], anchor: str, budget_bytes: int) 
         if 0 < len(image.data) <= budget_bytes:
             budget_bytes -= len(image.data)
             step = "" if image.step is None else f"step {count(image.step)}"
-            value = f"{word(entry.metric)} {or_dash(entry.last, finite)}" if entry.metric else ""
+            value = _value_beside(entry, image.step)
             fitting.append(
                 CaptionedImage(image, f"{anchor}-{len(fitting)}", entry.label, text.join_dotted(step, value))
             )
@@ -130,6 +118,14 @@ def _samples(best_first: Sequence[ComparedRun], anchor: str, budget_bytes: int) 
         yield Grid([reals_image if 0 < len(reals) <= budget_bytes else None, *fitting], "pictures")
     if len(fitting) < len(paths):
         yield f"These are the samples of the {len(fitting)} best of {len(paths)} runs; each run's report has its own."
+
+
+def _value_beside(entry: ComparedRun, step: int | None) -> str:
+    """The run's metric at a step, or else its last value with the step of that."""
+    if not entry.metric or not entry.points:
+        return ""
+    point = next((point for point in entry.points if point.step == step), entry.points[-1])
+    return f"{word(entry.metric)} {finite(point.value)} {text.at_step(point.step, step)}".strip()
 
 
 def _curves(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
@@ -244,7 +240,7 @@ def _runs(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator
     head, cells = runs_table(entries)
     rows: list[Row] = [[Cell(label, line=styles.get(label)), *rest] for label, *rest in cells]
     yield Heading("Runs")
-    yield Table(head, rows, css="dense")
+    yield Table(head, rows, css="dense stacked")
     yield (
         "Metrics are the worst worker's. Bytes are totals over all workers, beside the mode's prediction if "
         "it has one. A floor is the value that real samples score."
@@ -256,7 +252,7 @@ def _groups(groups: Sequence[Group]) -> Iterator[Block]:
         return
     head, rows = groups_table(groups)
     yield Heading("Results across seeds")
-    yield Table(head, rows, css="dense")
+    yield Table(head, rows, css="dense stacked")
     yield (
         "Median and range of runs that differ only in seed, name and hosts. Runs that are unfinished, or "
         "lack some workers' records, are excluded if their row has complete ones."
@@ -267,12 +263,13 @@ def _settings(entries: Sequence[ComparedRun]) -> Iterator[Block]:
     (head, rows), exclusive = settings_table(entries)
     yield Heading("Settings that differ")
     if not rows:
-        yield "Only the seeds and the names."
+        unread = [entry.label for entry in entries if not entry.settings]
+        yield f"The settings of {text.joined(unread)} cannot be read." if unread else "Only the seeds and the names."
     elif len(entries) > len(rows):
         # Transpose, so that the table is long rather than wide.
         transposed = list(zip(["run", *head[1:]], *rows, strict=True))
-        yield Table(transposed[0], transposed[1:], css="dense")
+        yield Table(transposed[0], transposed[1:], css="dense stacked")
     else:
-        yield Table(head, rows, css="dense")
+        yield Table(head, rows, css="dense stacked")
     for mode, settings in exclusive.items():
         yield f"Only {mode} has: {', '.join(f'{key} {value}' for key, value in settings)}."

@@ -5,18 +5,23 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 
+from degan.errors import without_passwords
 from degan.features.attack.compare_attacks import attacked, attacks_table
 from degan.reports.pages import cross_validation
 from degan.reports.pages.compare_data import (
     ComparedRun,
     Group,
+    best_first,
     by_data,
     cross_validations,
     data_comparison,
     differences,
+    groups,
+    private_differences,
 )
 from degan.reports.text import DASH, byte_size, count, finite, many, or_dash, seconds, short, word
-from degan.storage.runs import facts, likeness, metrics
+from degan.settings.dotted import MISSING
+from degan.storage.runs import facts, likeness, losses, metrics, state
 from degan.storage.runs.facts import EvaluationPoint
 
 TextTable = tuple[list[str], list[list[str]]]  # titles, rows of cells
@@ -33,7 +38,24 @@ def _steps(entry: ComparedRun) -> str:
     steps = facts.steps(entry.run)
     if steps is None or facts.has_reached_end(entry.run):
         return or_dash(steps, count)
-    return f"{steps:,} of {entry.run.planned_steps:,}"
+    now = state.run_state(entry.run)
+    return f"{now.step:,} of {now.steps:,}" if now.steps else count(now.step)
+
+
+def _measured_at(entry: ComparedRun) -> str:
+    """The step of the last value, if the run has trained further."""
+    if not entry.points or entry.points[-1].step >= (facts.steps(entry.run) or 0):
+        return DASH
+    return count(entry.points[-1].step)
+
+
+def _state(entry: ComparedRun) -> str:
+    name = state.run_state(entry.run).name
+    return DASH if name == "finished" else name
+
+
+def _dead(entry: ComparedRun) -> int:
+    return sum(not one.has_left for one in losses.lost_workers(entry.run))
 
 
 def _coverage(entry: ComparedRun) -> str:
@@ -57,10 +79,12 @@ def _total_formatter(
 
 
 def _faults(entry: ComparedRun) -> str:
-    dead = len(facts.lagging_workers(entry.run))
+    dead = _dead(entry)
+    left = sum(one.has_left for one in losses.lost_workers(entry.run))
     restarts = facts.restarts(entry.run)
     dropped = _dropped(entry)
     parts = [f"{dead} died"] if dead else []
+    parts += [f"{left} left"] if left else []
     parts += [many(restarts, "restart")] if restarts else []
     parts += [f"{dropped:,} dropped"] if dropped else []
     return ", ".join(parts) or "none"
@@ -115,9 +139,11 @@ COLUMNS: tuple[tuple[str, Callable[[ComparedRun], str]], ...] = (
     ("split", lambda entry: entry.split or DASH),
     ("seed", lambda entry: DASH if entry.run.seed in (None, "") else str(entry.run.seed)),
     ("workers", lambda entry: f"{entry.run.seen} of {entry.run.size}" if entry.run.absent else str(entry.run.size)),
+    ("state", _state),
     ("steps", _steps),
     *(_likeness_column(index, kind) for index, kind in enumerate(metrics.LIKENESS)),
     *(column for kind in metrics.RANKING_KINDS for column in _metric_columns(kind)),
+    ("last measured at", _measured_at),
     (metrics.ON_REAL_DATA.word, _real_data_baseline),
     ("floor", lambda entry: or_dash(entry.floor, finite)),
     ("coverage", _coverage),
@@ -185,20 +211,52 @@ def settings_table(entries: Sequence[ComparedRun]) -> tuple[TextTable, dict[str,
     """
     rows = []
     exclusive: dict[str, list[tuple[str, str]]] = {}
-    for key, values in differences(entries).items():
-        modes = {entry.run.mode for entry, value in zip(entries, values, strict=True) if value is not None}
-        known = [_format_setting(value) for value in values if value is not None]
-        if key.startswith("mode.") and len(modes) == 1 and len(set(known)) == 1:
-            exclusive.setdefault(modes.pop(), []).append((key.removeprefix("mode."), known[0]))
+    for key in [*differences(entries), *private_differences(entries)]:
+        values = [entry.shown_setting(key) for entry in entries]
+        cells = [_format_setting(value) for value in values]
+        owners = {
+            (one.run.mode, cell)
+            for one, cell, value in zip(entries, cells, values, strict=True)
+            if value is not MISSING
+        }
+        if key.startswith("mode.") and len(owners) == 1 and len({entry.run.mode for entry in entries}) > 1:
+            mode, cell = owners.pop()
+            exclusive.setdefault(mode, []).append((key.removeprefix("mode."), cell))
         else:
-            rows.append([key, *map(_format_setting, values)])
+            rows.append([key, *cells])
     return (["setting", *(entry.label for entry in entries)], rows), exclusive
 
 
 def _format_setting(value: object) -> str:
-    if value is None:
+    if value is MISSING:
         return DASH
-    return value if isinstance(value, str) else json.dumps(value, default=str)
+    return without_passwords(value if isinstance(value, str) else json.dumps(value, default=str))
+
+
+def better_run(entries: Sequence[ComparedRun]) -> str:
+    """Name the best of runs on one dataset by its last value; "" unless two can be compared."""
+    ranked = [entry for entry in best_first(entries) if entry.points]
+    ranked = [entry for entry in ranked if entry.metric == ranked[0].metric]
+    if len(ranked) < 2 or data_comparison(ranked).differences:
+        return ""
+
+    def value(entry: ComparedRun) -> str:
+        return f"{finite(entry.points[-1].value)} at {entry.run.unit} {count(entry.points[-1].step)}"
+
+    first, second = ranked[:2]
+    metric = word(first.metric or "")
+    if not math.isfinite(first.points[-1].value):
+        return f"No run has a finite {metric}."
+    if finite(first.points[-1].value) == finite(second.points[-1].value):
+        return f"{first.label} and {second.label} are equal in their last {metric}: {value(first)}, {value(second)}."
+    rank = "better" if len(ranked) == 2 else "best"
+    sentence = f"{first.label} has the {rank} last {metric}: {value(first)}; {second.label} has {value(second)}."
+    repeats = groups([first, second])
+    if len(repeats) == 1:
+        return f"{sentence} They repeat one setting."
+    if len(groups(ranked)) == len(ranked):
+        return f"{sentence} With one seed each, a small difference may be chance."
+    return sentence
 
 
 def as_markdown(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
@@ -279,7 +337,8 @@ def _run_to_dict(entry: ComparedRun) -> dict[str, object]:
         "seconds": facts.seconds(run),
         "void_rounds": facts.void_rounds(run),
         "late": facts.total(run, "late"),
-        "dead": len(facts.lagging_workers(run)),
+        "state": state.run_state(run).name,
+        "dead": _dead(entry),
         "restarts": facts.restarts(run),
         "dropped": _dropped(entry),
         "curves": {

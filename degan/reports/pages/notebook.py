@@ -26,7 +26,7 @@ def cell_output(run: Run) -> str:
     return render(
         "notebook.html",
         folder=run.folder,
-        state=join_dotted(status.name, status.steps, status.time, status.assessment),
+        state=join_dotted(f"{status.name} {status.without}".strip(), status.steps, status.time, status.assessment),
         why=status.why,
         rows=rows,
         # Without a base, a link within the frame would load the notebook's own page.

@@ -9,7 +9,7 @@ from degan.reports import svg
 from degan.reports.assessment import status_of
 from degan.reports.labels import Labels
 from degan.reports.page import render
-from degan.reports.text import byte_size, finite, join_dotted, many, or_dash, short, word
+from degan.reports.text import at_step, byte_size, finite, join_dotted, many, or_dash, short, word
 from degan.settings.schema.data import POINT_DATASETS
 from degan.storage.runs import facts, images, metrics
 from degan.storage.runs.folder import Run
@@ -27,6 +27,7 @@ def render_row(name: str, run: Run, now: RunState) -> Markup:
         span = facts.last_value_range(run, metric)
         last = best = (span[-1] if metrics.is_lower_better(metric) else span[0]) if span else None
         points = []
+    measured = at_step(points[-1].step, now.step, Labels.of(run.experiment).step) if points else ""
     data = run.experiment.data.name if run.experiment else ""
     image = images.newest_samples(run.folder)
     sent = facts.total(run, "sent_bytes")
@@ -38,7 +39,7 @@ def render_row(name: str, run: Run, now: RunState) -> Markup:
         is_plot=data in POINT_DATASETS,
         curve=_small_curve(points) if image is None else "",
         status=status_of(run, now),
-        metric=word(metric) if metric else "",
+        metric=f"{word(metric)} {measured}".strip() if metric else "",
         last=(last, or_dash(last, finite)),
         best="" if or_dash(best, finite) == or_dash(last, finite) else f"best {or_dash(best, finite)}",
         sent=(sent, or_dash(sent, byte_size)),

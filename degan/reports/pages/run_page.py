@@ -101,13 +101,14 @@ def _without_names(run: Run) -> dict[str, Markup]:
     summaries = {worker: site_files.without_names(record, words) for worker, record in run.data.items()}
     shared = dataclasses.replace(run, data=summaries, log=words.censor_log("\n".join(run.log)).splitlines())
     sections = {"state": status.line(run, words.censor), "data": data.section(shared), "log": status.log(shared)}
+    sections["faults"] = faults.section(run, words.censor)
     return {name: render_blocks(blocks) for name, blocks in sections.items()}
 
 
 def render_report(run: Run, parts: dict[str, Markup], as_of_s: float | None = None) -> str:
     as_of = "" if as_of_s is None else time.strftime("as of %Y-%m-%d %H:%M", time.localtime(as_of_s))
     dated = join_dotted(subtitle(run), as_of)
-    return render("report.html", title=run.name, command="degan report", subtitle=dated, parts=parts)
+    return render("report.html", title=title(run), command="degan report", subtitle=dated, parts=parts)
 
 
 def render_sections(run: Run, names: Iterable[str] = SECTIONS) -> dict[str, Markup]:
@@ -115,7 +116,18 @@ def render_sections(run: Run, names: Iterable[str] = SECTIONS) -> dict[str, Mark
     return {name: render_blocks(SECTIONS[name](run)) for name in names}
 
 
+def title(run: Run) -> str:
+    """The name of the folder, because several runs share an experiment. A study has one run of each."""
+    is_study = run.polled is not None or (run.experiment is not None and run.experiment.security.study is not None)
+    return run.name if is_study else run.folder.resolve().name
+
+
 def subtitle(run: Run) -> str:
+    """The experiment if the title is another name, and what it trains."""
+    return join_dotted("" if run.name == title(run) else run.name, _description(run))
+
+
+def _description(run: Run) -> str:
     """The mode, the networks, the data, the loss, the workers and the seed."""
     experiment = run.experiment
     size = many(run.size, Labels.of(experiment).worker) + (f" ({run.seen} in this folder)" if run.absent else "")

@@ -7,7 +7,7 @@ from dataclasses import replace
 from degan.reports.blocks import Block, Figure, Grid, Heading
 from degan.reports.figures import figure, series_of
 from degan.reports.labels import Labels
-from degan.reports.text import count, finite, metric_label, short
+from degan.reports.text import at_step, count, finite, metric_label, short
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import as_finite
@@ -57,7 +57,8 @@ def quality(run: Run) -> list[Block]:
         values = {steps.get(last.step) for steps in run.measures[name].values()}
         subject = f"Each {labels.worker} has" if len(values) == 1 else f"The worst {labels.worker} has"
     has_direction = metrics.kind_of(name).has_direction
-    caption = f"{subject} {finite(last.value)}"
+    measured = at_step(last.step, max(last.step, facts.steps(run) or 0), labels.step)
+    caption = f"{subject} {finite(last.value)} {measured}".strip()
     if has_direction:
         caption = f"{metrics.kind_of(name).better.capitalize()} is better. {caption}"
     if has_direction and best is not None and finite(best.value) != finite(last.value):

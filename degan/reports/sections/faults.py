@@ -1,14 +1,15 @@
 """The faults of a run: silent workers, restarts, dropped messages, violations, void rounds, unreadable lines."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Literal, NamedTuple
 
 from degan.reports.blocks import Alert, Block, Heading, Table
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix
 from degan.reports.text import count, many
 from degan.settings.seats import with_seat_names
-from degan.storage.runs import facts, final_weights, state, undrawn
+from degan.storage.runs import facts, final_weights, losses
 from degan.storage.runs.events import hangs_of
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import WorkerRecord
@@ -22,9 +23,16 @@ MAX_LINES = 20
 TIME_BINS = 48
 
 
-def section(run: Run) -> list[Block]:
-    """A sentence for each fault, and the events over time."""
-    lines = list(fault_sentences(run))
+class Fault(NamedTuple):
+    """A sentence. An `absence` is a worker's, and an `effect` is what some absence has caused."""
+
+    sentence: str
+    kind: Literal["absence", "effect", "other"] = "other"
+
+
+def section(run: Run, censor: Callable[[str], str] = str) -> list[Block]:
+    """A sentence for each fault, and the events over time. `censor` gets the sentences that may quote an error."""
+    lines = [censor(one.sentence) if one.kind == "absence" else one.sentence for one in _faults(run)]
     if len(lines) > MAX_LINES:
         lines[MAX_LINES:] = [f"And {count(len(lines) - MAX_LINES)} more."]
     lines += [f"{file}: {many(number, 'line')} could not be read." for file, number in run.unreadable.items()]
@@ -34,37 +42,40 @@ def section(run: Run) -> list[Block]:
 
 def fault_sentences(run: Run) -> Iterator[str]:
     """Yield a sentence for each worker fault, lost peer and void round."""
+    return (one.sentence for one in _faults(run))
+
+
+def fault_count(run: Run) -> int:
+    """A death counts once, however many effects it has."""
+    kinds = Counter(one.kind for one in _faults(run))
+    return kinds["other"] + max(kinds["absence"], min(1, kinds["effect"]))
+
+
+def _faults(run: Run) -> Iterator[Fault]:
     if difference := final_weights.disagreement(run.folder):
-        yield f"There is no joint model: {difference}."
-    reached = facts.steps(run) or 0
-    behind = facts.lagging_workers(run)
-    present = [worker for worker in run.workers.values() if worker.number not in run.absent]
+        yield Fault(f"There is no joint model: {difference}.")
+    yield from (Fault(one.sentence, "absence") for one in losses.lost_workers(run))
+    yield from (Fault(sentence, "effect") for sentence, _ in losses.gaps(run))
+
     labels = Labels.of(run.experiment)
-    for gap in undrawn.merged(gap for worker in present for gap in undrawn.read(run.folder / f"w{worker.number}")):
-        if gap.last >= reached:
-            yield f"Nobody has drawn {gap.what} since {labels.step} {gap.first:,}."
-        else:
-            yield f"Nobody drew {gap.what} in {labels.step}s {gap.first:,} to {gap.last:,}."
     observers: dict[str, list[str]] = {}
-    for worker in present:
-        name = labels.name(worker.number)
-        # A lagging worker that is still training is slow, not faulty.
-        if (not worker.lines or worker.number in behind) and state.worker_state(run, worker.number) != "training":
-            ended = f"{name} wrote its last line at {labels.step} {worker.step or 0:,}; another reached {reached:,}."
-            yield ended if worker.lines else f"{name} wrote no statistics in this folder."
+    for worker in run.workers.values():
+        if worker.number in run.absent:
+            continue
         if hangs := hangs_of(run.folder / f"w{worker.number}"):
-            yield f"The training of {name} hung {many(hangs, 'time')}; if it was only slow, raise bus.stall_timeout_s."
+            hung = f"The training of {labels.name(worker.number)} hung {many(hangs, 'time')}"
+            yield Fault(f"{hung}; if it was only slow, raise bus.stall_timeout_s.", "absence")
         yield from _worker_faults(worker, labels)
         if lost := facts.lost_peers(run, worker):
             until = f", all of them again at {labels.step} {lost.back:,}" if lost.back is not None else ""
             seen = f"{lost.alive} of {lost.peers} peers alive at {labels.step} {lost.step:,}{until}"
             observers.setdefault(seen, []).append(str(worker.number))
     for seen, by in observers.items():
-        yield f"{labels.names(by)} saw {seen}."
+        yield Fault(f"{labels.names(by)} saw {seen}.", "effect")
     if void := facts.void_rounds(run):
         is_stream = run.experiment is not None and run.experiment.mode.traits.streams
         why = "the shared weights differed" if is_stream else f"too few {labels.worker}s answered in time"
-        yield f"{many(void, 'round')} had no effect: {why}."
+        yield Fault(f"{many(void, 'round')} had no effect: {why}.", "effect")
 
 
 def _events(run: Run) -> Table | None:
@@ -98,22 +109,22 @@ def _events(run: Run) -> Table | None:
     return matrix.table("Events", ", ".join(f"{kind}: {count(number)}" for kind, number in kinds.items()) + ".")
 
 
-def _worker_faults(worker: WorkerRecord, labels: Labels) -> Iterator[str]:
+def _worker_faults(worker: WorkerRecord, labels: Labels) -> Iterator[Fault]:
     name = labels.name(worker.number)
     for left, back in worker.restarts:
-        yield f"{name} restarted: from {labels.step} {left:,} back to {back:,}."
+        yield Fault(f"{name} restarted: from {labels.step} {left:,} back to {back:,}.", "absence")
     for first, last, steps in facts.solo_intervals(worker):
         span = f"{labels.step}s {first:,} to {last:,}"
-        yield f"{name} trained alone in {steps:,} of the {span}: all of its peers were gone."
+        yield Fault(f"{name} trained alone in {steps:,} of the {span}: all of its peers were gone.", "effect")
 
     violations = facts.offences(worker)
     banned = facts.banned(worker)
     is_suspicious = bool(banned) or max(violations.values(), default=0) >= MIN_VIOLATIONS
     for reason, messages in worker.dropped.items():
         if messages and (is_suspicious or reason != "gated"):
-            yield f"{name} dropped {many(int(messages), 'message')}: {reason}."
+            yield Fault(f"{name} dropped {many(int(messages), 'message')}: {reason}.")
     if is_suspicious and violations:
         counts = ", ".join(f"{labels.name(peer)} {times:,}" for peer, times in violations.items())
-        yield f"{name} counted violations (too large, not finite or malformed) against {counts}."
+        yield Fault(f"{name} counted violations (too large, not finite or malformed) against {counts}.")
     if banned:
-        yield f"{name} banned {', '.join(map(labels.name, banned))}: its later messages were ignored."
+        yield Fault(f"{name} banned {', '.join(map(labels.name, banned))}: its later messages were ignored.")

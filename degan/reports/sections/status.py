@@ -8,7 +8,7 @@ from degan.reports.blocks import Alert, Block, Code, Fold
 from degan.reports.headline import headline
 from degan.reports.sections import attendance, exchange, faults
 from degan.reports.text import many
-from degan.storage.runs import events, next_command, state, symptoms
+from degan.storage.runs import events, losses, resume_command, state, symptoms
 from degan.storage.runs.folder import Run
 from degan.utils.spelling import short_list
 
@@ -19,8 +19,8 @@ def line(run: Run, censor: Callable[[str], str] = str) -> list[Block]:
     """The status line, the workers' warnings, advice for each symptom, and each site's attendance."""
     sentences = _warnings(run, censor) + [symptom.sentence for symptom in symptoms.detect(run, run.experiment)]
     now = state.run_state(run)
-    status = status_of(run, now._replace(why=censor(now.why)))
-    if number := len(list(faults.fault_sentences(run))):
+    status = status_of(run, now, censor)
+    if number := faults.fault_count(run):
         status = replace(status, faults=many(number, "fault"))
     return [
         status,
@@ -28,14 +28,13 @@ def line(run: Run, censor: Callable[[str], str] = str) -> list[Block]:
         exchange.sentence(run),
         Alert(sentences) if sentences else None,
         *attendance.sentences(run),
-        _how_to_extend(run) if now.name == "finished" else None,
+        *map(_as_note, resume_command.hints(run, now, losses.lost_workers(run))),
     ]
 
 
-def _how_to_extend(run: Run) -> str | None:
-    if run.experiment is None or not next_command.can_extend(run.folder, run.experiment):
-        return None
-    return "To train N minutes more, resume the run where you started it, as in: degan local --resume --minutes N"
+def _as_note(hint: str) -> str:
+    purpose, _, command = hint.partition(": ")
+    return f"{purpose.capitalize()}: `{command}`"
 
 
 def _warnings(run: Run, censor: Callable[[str], str]) -> list[str]:

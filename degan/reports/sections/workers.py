@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 from degan.reports.blocks import Block, Cell, Heading, Row, Table
 from degan.reports.labels import Labels
-from degan.reports.text import DASH, byte_size, count, metric_label, or_dash, percent, short, word
-from degan.storage.runs import facts, metrics, records
+from degan.reports.text import DASH, at_step, byte_size, count, metric_label, or_dash, percent, short, word
+from degan.storage.runs import facts, losses, metrics, records, state
 from degan.storage.runs.facts import WORK
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import WorkerRecord
@@ -98,14 +98,19 @@ def _bottleneck(run: Run) -> str | None:
 
 def _columns(run: Run, names: list[str]) -> Iterator[Column]:
     step = Labels.of(run.experiment).step
-    yield f"{step}s", lambda worker: or_dash(worker.step, count)
+    states = state.worker_states(run)
+    lost = {one.worker for one in losses.lost_workers(run)}
+    # The status line has the state that all workers share. An organiser has the sites' states in their own table.
+    if run.polled is None and (lost or len({one.name for one in states.values()}) > 1):
+        yield "state", lambda worker: Cell(states[worker.number].name, css="bad" if worker.number in lost else "")
+    yield f"{step}s", lambda worker: or_dash(states[worker.number].saved or worker.step, count)
     for name in names:
         yield from _metric_columns(run, name)
     if not run.is_lone:
         yield "sent", lambda worker: or_dash(worker.last("sent_bytes"), byte_size)
         yield "received", lambda worker: or_dash(worker.last("received_bytes"), byte_size)
-    yield f"{step}s/s", lambda worker: or_dash(facts.steps_per_s(worker))
-    yield "local steps/s", lambda worker: or_dash(facts.local_rate(worker))
+    yield f"{step}s/s", lambda worker: DASH if worker.number in lost else or_dash(facts.steps_per_s(worker))
+    yield "local steps/s", lambda worker: DASH if worker.number in lost else or_dash(facts.local_rate(worker))
     if not all("spent_s" in worker.line for worker in run.workers.values() if worker.line):
         yield "waiting", lambda worker: or_dash(facts.wait_fraction(worker), percent)
     for key, title in COUNTERS.items():
@@ -130,9 +135,12 @@ def _metric_columns(run: Run, name: str) -> Iterator[Column]:
         measure = facts.summarise_metric(run, name, worker.number)
         if measure.last is None:
             return DASH
+        measured = [step for step, value in run.measures[name][worker.number].items() if value is not None]
+        # A worker that has no line yet, or ends with an evaluation, has logged no later step.
+        after = at_step(max(measured), max(*measured, worker.step or 0), Labels.of(run.experiment).step)
         if is_primary and len(run.measures[name][worker.number]) > 1:
-            return Cell(short(measure.last), before=or_dash(measure.first))
-        return short(measure.last) + ("" if classes is None else f" of {short(classes)}")
+            return Cell(short(measure.last), before=or_dash(measure.first), after=after)
+        return Cell(short(measure.last) + ("" if classes is None else f" of {short(classes)}"), after=after)
 
     def best(worker: WorkerRecord) -> str:
         measure = facts.summarise_metric(run, name, worker.number)

@@ -3,44 +3,35 @@
 
 const pulse = document.getElementById("pulse");
 const table = document.querySelector("table.runs");
-// The pending HTML of each part, by id, while one of its images is enlarged.
+// The pending HTML of each part, by id, while the user looks at one of its images.
 const waiting = new Map();
 // Whether the user has expanded or collapsed a section, by its title.
 const folds = new Map();
 
+function isInUse(place) {
+  const slider = place.querySelector("[type=range]");
+  return place.querySelector(":popover-open, [type=range]:active") || slider?.value !== slider?.max;
+}
+
 function put(id, html) {
   const place = document.getElementById(id) ?? Object.assign(table.tBodies[0].insertRow(), { id });
+  if (isInUse(place)) return;
+  waiting.delete(id);
   if (!html && place.matches("tr")) return place.remove();
-  if (place.querySelector(":target")) return waiting.set(id, html);
 
-  // Keep the user's state: the focus, ticked boxes, and a selected frame other than the latest.
+  // Keep the user's state: the focus, ticked boxes and folds.
   const focused = document.activeElement.id;
   const ticked = [...place.querySelectorAll("[type=checkbox]:checked")].map((one) => one.id);
-  const frame = place.querySelector(".film input:checked:not(:last-of-type)")?.ariaLabel;
   place.innerHTML = html;
-  for (const one of place.querySelectorAll("input")) {
-    if (ticked.includes(one.id) || (frame && one.ariaLabel === frame)) one.checked = true;
-  }
+  for (const one of place.querySelectorAll("[type=checkbox]")) one.checked = ticked.includes(one.id);
   for (const one of place.querySelectorAll("summary")) {
     one.parentElement.open = folds.get(one.textContent) ?? one.parentElement.open;
   }
   if (focused) document.getElementById(focused)?.focus({ preventScroll: true });
 }
 
-addEventListener("hashchange", () => {
-  const parts = [...waiting];
-  waiting.clear();
-  for (const [id, html] of parts) put(id, html);
-});
-
 addEventListener("click", ({ target }) => {
   if (target.matches("summary")) folds.set(target.textContent, !target.parentElement.open);
-});
-
-// The slider follows a finger or a pressed mouse button.
-addEventListener("pointermove", (event) => {
-  const under = event.buttons ? document.elementFromPoint(event.clientX, event.clientY) : null;
-  if (under?.matches(".film label")) under.control.checked = true;
 });
 
 // --- the list of runs ---
@@ -73,9 +64,14 @@ function arrange() {
   for (const head of table.tHead.rows[0].cells) {
     head.ariaSort = head.cellIndex !== column ? null : isRising ? "ascending" : "descending";
   }
+  document.getElementById("compare").disabled = body.querySelectorAll(":checked").length < 2;
 }
 
-document.getElementById("filter")?.addEventListener("input", arrange);
+table?.closest("form").addEventListener("input", arrange);
+// Enter would submit the form, which compares runs.
+document.getElementById("filter")?.addEventListener("keydown", (event) => {
+  if (event.key === "Enter") event.preventDefault();
+});
 table?.tHead.addEventListener("click", ({ target }) => {
   if (!target.matches("button")) return;
   const chosen = target.parentElement.cellIndex;
@@ -87,14 +83,36 @@ arrange();
 
 // --- the changes ---
 
-const source = new EventSource(`events?since=${document.body.dataset.version}`);
-source.onopen = () => { pulse.textContent = "live"; };
-source.onerror = () => { pulse.textContent = "not connected"; };
-source.addEventListener("gone", () => {
-  source.close();
-  pulse.textContent = "this run's folder is gone";
-});
-source.onmessage = (event) => {
-  for (const [id, html] of Object.entries(JSON.parse(event.data))) put(id, html);
-  arrange();
-};
+// The page polls, because a browser opens only six lasting connections to a server, for all its tabs together.
+const POLL_MS = 1000;
+let version = document.body.dataset.version;
+let isGone = false;
+
+async function poll() {
+  const answer = await fetch(`changes?since=${version}`);
+  if (answer.status === 403) return "not admitted: open the address that the dashboard has printed";
+  if (answer.status === 404) {
+    isGone = true;
+    return "this run's folder is gone";
+  }
+  const changes = await answer.json();
+  if (isGone || changes.start !== (document.body.dataset.start ?? "")) {
+    location.reload();
+    return "another run has this folder";
+  }
+  version = changes.version;
+  for (const [id, html] of Object.entries(changes.parts)) waiting.set(id, html);
+  for (const [id, html] of waiting) put(id, html);
+  if (Object.keys(changes.parts).length) arrange();
+  return "live";
+}
+
+async function follow() {
+  if (!document.hidden) {
+    const text = await poll().catch(() => "not connected");
+    if (pulse.textContent !== text) pulse.textContent = text;
+  }
+  setTimeout(follow, POLL_MS);
+}
+
+follow();

@@ -11,9 +11,13 @@
 | a worker's | activity | notice | a warning for the launcher to show at once |
 | a worker's | warning | why, urgent | a script's worker has warned |
 | a worker's | weights | see `final_weights` | the digest with which it has finished |
-| the launcher's | lost | worker | it was killed, or ended alone; the others are not stopped |
+| both | resume | see `ResumeRecord` | the command that resumes the run |
+| the launcher's | lost | worker, why | it was killed, or has failed; the others are not stopped |
+| the launcher's | alone | worker, why | it has lost all its peers, and ended |
+| the launcher's | returned | worker | it runs again |
 | the launcher's | failed | worker, why | it is the cause of the run's exit code |
 | the launcher's | stopped | worker | it was ended on request, before it could save |
+| a mirror's | gone, no answer | worker, why | its lease has ended before the last step; its node does not answer |
 """
 
 import contextlib
@@ -22,10 +26,16 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+
 from degan.migrations import logs
 from degan.storage.runs.lines import Line, Tail, read_lines
 from degan.storage.runs.records import as_count
 from degan.utils.logs import EVENTS
+from degan.utils.structs import convert_or_none
+
+# The ends that an observer of the nodes can see. They do not tell a stop from a death.
+POLLED_ENDS = ("gone", "no answer")
 
 
 class LifecycleEvent(NamedTuple):
@@ -36,6 +46,36 @@ class LifecycleEvent(NamedTuple):
     why: str = ""
     is_urgent: bool = False
     step: int | None = None
+
+
+class ResumeRecord(msgspec.Struct, frozen=True):
+    """A shell command, the working directory for it, and the absolute path that the run folder had then."""
+
+    command: str
+    directory: str
+    folder: str
+
+
+def resume_record(folder: Path) -> ResumeRecord | None:
+    """The command that was recorded in a run's or a worker's folder since its last start."""
+    with contextlib.suppress(OSError):
+        for line in reversed(read_lines(folder / EVENTS)):
+            if line.get("event") in ("resume", "started"):
+                return convert_or_none(line, ResumeRecord)
+    return None
+
+
+def recorded_ends(run: Path) -> dict[int, LifecycleEvent]:
+    """The launcher's last event about each worker that has ended, in the order of their ends."""
+    ends: dict[int, LifecycleEvent] = {}
+    for event in launcher_events(run):
+        if event.worker is None:
+            continue
+        if event.name == "returned":
+            ends.pop(event.worker, None)
+        else:
+            ends[event.worker] = event
+    return ends
 
 
 def launcher_events(run: Path) -> list[LifecycleEvent]:
@@ -112,7 +152,7 @@ class ActivityTracker:
 
 def _read(
     folder: Path,
-    ignored: tuple[str, ...] = ("activity", "warning", "weights"),
+    ignored: tuple[str, ...] = ("activity", "warning", "weights", "resume"),
     from_log: Callable[[Path], list[Line]] = logs.worker_events,
 ) -> list[LifecycleEvent]:
     try:

@@ -357,6 +357,13 @@ def time_shares(worker: WorkerRecord, recent: int | None = None) -> dict[str, fl
     return {entry: spent_s[entry] / wall_s for entry in sorted(spent_s, key=lambda entry: -spent_s[entry])}
 
 
+def wall_s(worker: WorkerRecord) -> float:
+    """The training time with the evaluations and saves in between, as `run.minutes` counts it."""
+    shares = time_shares(worker)
+    training_share = 1 - shares.get("evaluation", 0.0) - shares.get("saving", 0.0)
+    return (worker.last("time_s") or 0.0) / training_share if training_share > 0 else 0.0
+
+
 def waits(shares: dict[str, float]) -> dict[str, float]:
     """The causes of waiting among `time_shares` that do not round to 0%."""
     return {entry: share for entry, share in shares.items() if entry not in WORK and share > 0.005}

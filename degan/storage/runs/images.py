@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from degan.storage.runs.snapshots import snapshots_of
+
 FAKES_GLOB = "fakes*.png"
 # The limit for all images of one kind together.
 MAX_BYTES = 8_000_000
@@ -46,6 +48,7 @@ def read_sample_grids(reals: Path, worker_dirs: Mapping[int, Path], most: int) -
 
     A run's grids are those of its first worker. If that worker is on another host, the first worker in this folder
     supplies the missing steps. The grids are thinned evenly if there are more than `most`, or if they are large.
+    If snapshots were removed, only the newest grid and those with a snapshot remain, since `--step` accepts these.
     """
     fakes: dict[str, tuple[Path, str]] = {}
     for index, worker_dir in worker_dirs.items():
@@ -54,6 +57,10 @@ def read_sample_grids(reals: Path, worker_dirs: Mapping[int, Path], most: int) -
             break
     fakes |= {name: (reals.parent, "") for name in _list_names(reals.parent, FAKES_GLOB)}
     names = sorted(fakes, key=_sort_key)
+    snapshots = {step for home in worker_dirs.values() for step in snapshots_of(home)}
+    drawable = [name for name in names[:-1] if _sort_key(name)[0] in snapshots]
+    if drawable:
+        names = [*drawable, names[-1]]
 
     keep = min(len(names), most)
     if size := sum(_size(fakes[name][0] / name) for name in _evenly_spaced(names, keep)):
@@ -62,7 +69,7 @@ def read_sample_grids(reals: Path, worker_dirs: Mapping[int, Path], most: int) -
     for name in _evenly_spaced(names, keep):
         folder, remark = fakes[name]
         images.append(RunImage(name.removesuffix(".png") + remark, read_png(folder / name)))
-    return [image for image in images if image.data], len(names) - keep
+    return [image for image in images if image.data], len(fakes) - keep
 
 
 def grids_in(folder: Path) -> dict[int, Path]:

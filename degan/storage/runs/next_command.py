@@ -34,15 +34,21 @@ def after_finish(folder: Path, settings: Experiment, code: str | None = None) ->
     return f"to {purpose}: {shlex.join([*args, *(['--code', code] if code and not settings.is_script else [])])}"
 
 
-def can_extend(folder: Path, settings: Experiment) -> bool:
-    """Whether `--minutes` can train a finished run longer."""
-    has_ended_early = choice.last_step(folder, 0) > 0
-    return not has_ended_early and not extending.why_fixed(settings)
+def has_checkpoint(folder: Path) -> bool:
+    return any(folder.glob("w*/checkpoints/[!.]*"))
+
+
+def to_resume(folder: Path, resume_command: str) -> str:
+    """The hint after a run that has not finished."""
+    if has_checkpoint(folder):
+        return f"to resume: {resume_command}"
+    return f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}"
 
 
 def to_extend(folder: Path, settings: Experiment, resume_command: str) -> str:
     """The hint on how to train a finished run longer; "" if `--minutes` cannot do that."""
-    if not can_extend(folder, settings):
+    has_ended_early = choice.last_step(folder, 0) > 0
+    if has_ended_early or extending.why_fixed(settings):
         return ""
     minutes = max(MIN_SUGGESTED_MINUTES, round(settings.run.minutes or 0))
     return f"to train {minutes} minutes more: {resume_command} --minutes {minutes}"

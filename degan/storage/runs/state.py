@@ -1,13 +1,37 @@
-"""Whether a run is active or how it ended, derived from its locks, its steps and its events."""
+"""Whether a run and its workers are active or how they ended, derived from the locks, the steps and the events.
+
+The pages and `degan status` take their states from here. A launcher knows exit codes, and records them as events.
+"""
 
 from collections.abc import Collection
+from pathlib import Path
 from typing import Literal, NamedTuple
 
+from degan.settings.schema.run import UNLIMITED_STEPS
 from degan.storage.runs import events, facts, lock
+from degan.storage.runs.events import LifecycleEvent
 from degan.storage.runs.folder import Run, last_write_s
 from degan.storage.runs.ranking import CHECKPOINTS, checkpoints_in
 from degan.utils.locks import is_locked
 from degan.utils.pid_files import holder
+
+FAILURES = ("died", "alone")
+
+
+class WorkerState(NamedTuple):
+    """A worker at one moment.
+
+    Attributes:
+        name: training, finished, stopped, one of `FAILURES`, or one of `events.POLLED_ENDS`.
+        why: a sentence that names the worker and the cause of its failure or absence; otherwise "".
+        saved: the step of the checkpoint with which it has ended; its last record may be of another one.
+        is_requested: whether it was asked to stop.
+    """
+
+    name: str
+    why: str = ""
+    saved: int | None = None
+    is_requested: bool = False
 
 
 class RunState(NamedTuple):
@@ -18,7 +42,8 @@ class RunState(NamedTuple):
         step: the step of the furthest worker.
         steps: the planned number of steps, if known.
         left_s: the estimated remaining time of an active run, if its speed is known.
-        last_write_s: when the run last wrote something, in seconds since 1970.
+        changed_s: when the run last wrote something, in seconds since 1970.
+        minutes: the spent and the total minutes, if `run.minutes` limits the run.
     """
 
     name: Literal["running", "finished", "stopped", "failed"]
@@ -27,50 +52,84 @@ class RunState(NamedTuple):
     steps: int | None
     left_s: float | None
     changed_s: float
+    minutes: tuple[float, float] | None = None
 
 
 def run_state(run: Run, live: Collection[int] = ()) -> RunState:
     """Derive a run's state from the workers whose records are in its folder; the `live` ones train elsewhere."""
-    states = {number: worker_state(run, number) for number in run.workers if number not in run.absent}
-    state = RunState("stopped", "", facts.steps(run) or 0, run.planned_steps, None, last_write_s(run.folder))
-    if training := [number for number, name in states.items() if name == "training" or number in live]:
-        return state._replace(name="running", left_s=_remaining_s(run, training))
-    why = _failure_reason(run, [number for number, name in states.items() if name == "stopped"])
-    if "finished" in states.values():
+    states = worker_states(run, live)
+    steps = None if run.planned_steps == UNLIMITED_STEPS else run.planned_steps
+    state = RunState("stopped", "", facts.steps(run) or 0, steps, None, last_write_s(run.folder), _minutes(run))
+    if training := [number for number, one in states.items() if one.name == "training"]:
+        return state._replace(name="running", left_s=_remaining_s(run, state, training))
+
+    # The first to die is the cause; the others may have failed for lack of that worker.
+    in_order = [states[number] for number in (*events.recorded_ends(run.folder), *states) if number in states]
+    why = next((one.why for one in in_order if one.name in FAILURES), "")
+    if any(one.name == "finished" for one in states.values()):
         if any(_has_final_model(run, number) for number in states):
             state = state._replace(step=max(state.step, run.planned_steps or 0))
         return state._replace(name="finished", why=why)
-    state = state._replace(step=max([state.step, *(stopped_at(run, number) or 0 for number in states)]))
-    return state._replace(name="failed", why=why) if why else state
+    step = max((one.saved or run.workers[number].step or 0 for number, one in states.items()), default=state.step)
+    return state._replace(name="failed" if why else "stopped", why=why, step=step)
 
 
-def worker_state(run: Run, number: int) -> Literal["training", "finished", "stopped"]:
-    """The state of a worker; a failed worker counts as stopped."""
-    pid = run.folder / f"w{number}" / "pid"
+def worker_states(run: Run, live: Collection[int] = ()) -> dict[int, WorkerState]:
+    """The states of the workers whose records are in the folder; the `live` ones train elsewhere."""
+    ends = events.recorded_ends(run.folder)
+    return {
+        number: WorkerState("training") if number in live else _worker_state(run, number, ends.get(number))
+        for number in run.workers
+        if number not in run.absent
+    }
+
+
+def _worker_state(run: Run, number: int, seen: LifecycleEvent | None) -> WorkerState:
+    """`seen` is the end that the launcher has recorded."""
+    home = run.folder / f"w{number}"
+    pid = home / "pid"
     # The lock detects a worker on another node of a job, whose process is not visible here.
     if holder(pid) is not None or is_locked(pid):
-        return "training"
-    end = events.worker_end_event(pid.parent)
-    if end and end.name == "failed":
-        return "stopped"
-    steps = run.planned_steps or 0
-    # A worker that was away at the end has the final model, but no statistics for the last step.
-    has_model = _has_final_model(run, number)
-    if (end and end.name == "finished") or (run.workers[number].step or 0) >= steps or has_model:
-        return "finished"
-    # If the folder is copied from other hosts while the run is active, the worker has no process here.
-    if end or pid.exists() or not lock.is_held(run.folder):
-        return "stopped"
-    return "stopped" if number in _launcher_ends(run) else "training"
+        return WorkerState("training")
+
+    name = run.name_of(number)
+    end = events.worker_end_event(home)
+    own_end = end.name if end else ""
+    seen_end = seen.name if seen else ""
+    # A worker may die after its last line. One that was away at the end has the final model, but no such line.
+    has_last_line = (run.workers[number].step or 0) >= (run.planned_steps or 0)
+    is_complete = (has_last_line and seen_end not in ("lost", "failed")) or _has_final_model(run, number)
+    if own_end == "finished" or (is_complete and own_end != "failed"):
+        return WorkerState("finished")
+
+    if end and own_end == "failed":
+        why = end.why if end.why.startswith(("worker ", f"{name} ")) else f"{name}: {end.why}"
+    elif seen and seen_end in events.POLLED_ENDS:
+        return WorkerState(seen_end, seen.why)
+    elif seen and (seen_end in ("failed", "alone") or (seen_end == "lost" and not end)):
+        why = seen.why or f"{name} died"
+    elif end or seen:
+        return WorkerState("stopped", saved=stopped_at(home), is_requested=True)
+    elif lock.is_held(run.folder):
+        # The launcher records a death. If the folder is copied from other hosts, the worker has no process here.
+        return WorkerState("stopped" if pid.exists() else "training")
+    elif pid.exists():
+        why = f"{name} has ended without a message: it was killed, or its machine went down"
+    else:
+        return WorkerState("stopped", saved=_interim_step(run, number))
+    return WorkerState("alone" if seen_end == "alone" else "died", why, _interim_step(run, number))
 
 
-def stopped_at(run: Run, number: int) -> int | None:
-    """The step of the checkpoint with which a worker has stopped; its last record may be of an earlier one."""
-    home = run.folder / f"w{number}"
+def stopped_at(home: Path) -> int | None:
+    """The step that a worker keeps after a request to stop, and that `--step` accepts; None without a checkpoint."""
     if (end := events.worker_end_event(home)) is not None and end.step:
         return end.step
-    # A worker that was killed during its stop may have saved an interim checkpoint.
-    newest = max(checkpoints_in(home / CHECKPOINTS), default=0)
+    return max(checkpoints_in(home / CHECKPOINTS), default=None)
+
+
+def _interim_step(run: Run, number: int) -> int | None:
+    """A worker that was killed during its stop may have saved a later step than it has logged."""
+    newest = stopped_at(run.folder / f"w{number}") or 0
     return newest if newest > (run.workers[number].step or 0) else None
 
 
@@ -78,38 +137,25 @@ def _has_final_model(run: Run, number: int) -> bool:
     return (run.folder / f"w{number}" / "checkpoints" / f"{run.planned_steps or 0:06d}").is_dir()
 
 
-def _launcher_ends(run: Run) -> dict[int, str]:
-    """Map each worker whose end the launcher recorded, in order, to the reason; "" if it was stopped."""
-    ends: dict[int, str] = {}
-    for event in events.launcher_events(run.folder):
-        if event.worker is not None and event.name in ("failed", "stopped"):
-            ends.setdefault(event.worker, event.why)
-    return ends
-
-
-def _failure_reason(run: Run, unfinished: list[int]) -> str:
-    """Why a worker has failed: its own message, or else the launcher's; "" if none has failed."""
-    ends = _launcher_ends(run) if unfinished else {}
-    # The first to die is the cause; the others may have failed for lack of that worker.
-    numbers = [number for number in (*ends, *unfinished) if number in unfinished]
-    worker_ends = {number: events.worker_end_event(run.folder / f"w{number}") for number in numbers}
-    for number, end in worker_ends.items():
-        name = run.name_of(number)
-        if end and end.name == "failed":
-            return end.why if end.why.startswith(("worker ", f"{name} ")) else f"{name}: {end.why}"
-        if ends.get(number):
-            return ends[number]
-    for number, end in worker_ends.items():
-        has_begun = (run.folder / f"w{number}" / "pid").exists()
-        if has_begun and not end and number not in ends and not lock.is_held(run.folder):
-            return f"{run.name_of(number)} has ended without a message: it was killed, or its machine went down"
-    return ""
-
-
-def _remaining_s(run: Run, training: list[int]) -> float | None:
-    """The remaining time of the slowest worker, at the speed of its current incarnation."""
-    if run.planned_steps is None:
+def _minutes(run: Run) -> tuple[float, float] | None:
+    if run.experiment is None or not (limit := run.experiment.run.minutes):
         return None
-    workers = [run.workers[number] for number in training]
-    left_s = [(run.planned_steps - (worker.step or 0)) / rate for worker in workers if (rate := facts.rate(worker))]
-    return max(0.0, *left_s) if left_s else None
+    if run.planned_steps == run.experiment.run.steps != UNLIMITED_STEPS:
+        # The steps run out first.
+        return None
+    spent_s = max(map(facts.wall_s, run.workers.values()), default=0.0)
+    return min(spent_s / 60, limit), limit
+
+
+def _remaining_s(run: Run, state: RunState, training: list[int]) -> float | None:
+    """The rest of the minutes, or the remaining time of the slowest worker at the speed of its current incarnation."""
+    limits_s = []
+    if state.minutes is not None:
+        spent, total = state.minutes
+        limits_s.append(60 * (total - spent))
+    is_timed = state.minutes is not None and run.experiment is not None and not run.experiment.run.epochs
+    if state.steps is not None and not is_timed:
+        workers = [run.workers[number] for number in training]
+        if left_s := [(state.steps - (one.step or 0)) / rate for one in workers if (rate := facts.rate(one))]:
+            limits_s.append(max(0.0, *left_s))
+    return min(limits_s, default=None)

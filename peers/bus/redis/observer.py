@@ -36,6 +36,7 @@ class NodeStatus:
         why: the reason why the status could not be read; empty on success.
         report: the final report that it wrote with `peers.bus.interface.Bus.put_report`; may be empty.
         mark: the finish mark that it wrote with `peers.bus.interface.Bus.put_finish_mark`; may be empty.
+        code: the `peers.bus.redis.diagnosis.Cause.code` of `why`, if it is known.
     """
 
     lease: Lease | None = None
@@ -45,6 +46,7 @@ class NodeStatus:
     why: str = ""
     report: dict[str, Any] = field(default_factory=dict)
     mark: bytes = b""
+    code: str | None = None
 
 
 class RunObserver:
@@ -89,7 +91,7 @@ class RunObserver:
             key_builders = keys.lease, keys.news, keys.report, keys.finished
             values = [client.mget([key_of(worker) for worker in workers]) for key_of in key_builders]
         except redis.RedisError as error:
-            return dict.fromkeys(workers, NodeStatus(why=f"{RedisUrl.of(url)}: {self._explain_error(error, url)}"))
+            return dict.fromkeys(workers, self._unreadable(error, url))
         memory = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
         statuses = {}
         for worker, lease, news, report, mark in zip(workers, *values, strict=True):
@@ -101,11 +103,11 @@ class RunObserver:
             statuses[worker] = NodeStatus(opened, latest_news, *memory, why, final_report, finish_mark)
         return statuses
 
-    def _explain_error(self, error: redis.RedisError, url: str) -> str:
-        if not self._access.is_for_relay:
-            return explain_error(error)
+    def _unreadable(self, error: redis.RedisError, url: str) -> NodeStatus:
+        if not (self._access.is_for_relay or self._access.has_secret_for(url)):
+            return NodeStatus(why=f"{RedisUrl.of(url)}: {explain_error(error)}")
         cause = diagnose(error, url, self._access)
-        return f"{cause.seen}; {cause.fix}"
+        return NodeStatus(why=f"{RedisUrl.of(url)}: {cause.seen}; {cause.fix}", code=cause.code)
 
     def _read(self, worker: int, key: str, text: Any) -> dict[str, Any]:
         if text is None:

@@ -46,7 +46,7 @@ def test_how_far_each_worker_is(run, capsys):
     assert (above.strip(), titles.split()[-1]) == ("classifier", "distance")
     assert titles.split()[:3] == ["worker", "state", "step"] and behind == "behind: worker 1"
     assert why.startswith("worker 1 has ended without a message")
-    assert [row.split()[:3] for row in rows] == [["w0", "finished", "1000/1000"], ["w1", "stopped", "500/1000"]]
+    assert [row.split()[:3] for row in rows] == [["w0", "finished", "1000/1000"], ["w1", "died", "500/1000"]]
     with pytest.raises(UsageError, match="no run folder"):
         status.show(str(run / "none"), False, False, Output())
 
@@ -75,7 +75,7 @@ def test_a_run_is_watched_until_no_worker_trains(run, capsys, monkeypatch):
     monkeypatch.setattr(status.time, "sleep", nap)
     assert status.show(str(run), True, True, Output()) == 0
     looks = [json.loads(line)["workers"][1]["state"] for line in capsys.readouterr().out.splitlines()]
-    assert looks == ["training", "training", "stopped"]
+    assert looks == ["training", "training", "died"]
 
 
 def test_the_status_tells_symptoms_the_time_left_and_why_a_worker_failed(run, capsys):

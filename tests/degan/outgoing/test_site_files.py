@@ -35,6 +35,7 @@ SETTINGS = "data: {window: null, classes: [healthy, ill], root: /scans}"
     [
         ("left out: 1,200 images (ill/Erika Mustermann.pdf)", "left out: 1,200 images (***)"),
         ("the folders 17, 18, 19 and 40 more are patients", "the folders *** and 40 more are patients"),
+        ("copies of an image (3) are in sub-folders (17)", "copies of an image (3) are in sub-folders (***)"),
         ("patient 17 has 3 images in /scans/4001", "patient *** has 3 images in ***"),
         ("the patient is 4001 or '17', from 1961-04-12", "the patient is *** or '***', from ***"),
         ("ValueError: [201 7 163] and [0.5, 0.25]", "ValueError: [***] and [***]"),

@@ -390,7 +390,8 @@ def test_of_many_runs_the_best_are_drawn_and_all_are_in_the_table(tmp_path, monk
         write_lines(run / "metrics.jsonl", metric_lines(0, [0, 1000], s1000=50.0 - number))
     assert curves_by_data(runs, tmp_path / "c.html") == {"mnist": {compare_page.MAX_CURVES}}
     page = page_of(runs, tmp_path / "c.html")
-    assert page.tags.count("img") == compare_page.MAX_IMAGES and "On mnist r29 · step 1,000" in page.text
+    assert page.tags.count("img") == compare_page.MAX_IMAGES and "On mnist r29 has the best last" in page.text
+    assert "one setting. r29 · step 1,000" in page.text
     assert "11 best of 30 runs" in page.text and "24 best of 30 runs" in page.text
     assert "r0 partial_exchange" in page.text and "r0 50" not in page.text
     monkeypatch.setattr(compare_page, "MAX_IMAGE_BYTES", 2 * (first / "fakes-001000.png").stat().st_size)

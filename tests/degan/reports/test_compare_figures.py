@@ -77,7 +77,7 @@ def test_the_same_as_data(base, other):
         **dict(run="base", mode="partial_exchange", split="iid", seed=1, workers=2, seen=2, steps=40, is_whole=True),
         **dict(metric=FID, fid_first=90.0, fid_last=50.0, fid_best=50.0, fid_floor=3.25, coverage=6.0, classes=10.0),
         **dict(sent_bytes=160_000.0, predicted_sent_bytes=None, images=2560.0, images_per_s=160.0, seconds=16.0),
-        **dict(void_rounds=None, late=None, dead=0, restarts=0, dropped=0),
+        **dict(void_rounds=None, late=None, state="finished", dead=0, restarts=0, dropped=0),
     }
     assert data["settings"] == {} and data["groups"] == [
         {

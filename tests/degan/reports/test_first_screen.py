@@ -20,7 +20,7 @@ from tests.degan.reports.reading import html_of, text_of
 from tests.degan.test_released import RELEASED
 from tests.golden.__main__ import FOLDERS
 from tests.golden.runs import live
-from tests.support.browser import CHROMIUM, open_browser
+from tests.support.browser import CHROMIUM, drag, open_browser
 from tests.support.run_folders import make_run, metric_lines, stats_line, write_lines
 
 DISTANCE = "fid5000_classifier"
@@ -134,7 +134,7 @@ def test_a_running_run_has_its_progress_and_its_time_left(halfway):
 
 def test_a_failed_run_tells_why(halfway):
     (halfway / "w1" / "log.txt").write_text("2026-01-01 10:00:00 degan.worker: the disk is full\n")
-    assert re.search("Failed 500 of 1,000 steps .* worker 1: the disk is full Step 0", text_of(halfway))
+    assert re.search("Failed 500 of 1,000 steps .* worker 1: the disk is full. Step 0", text_of(halfway))
 
 
 def test_a_symptom_is_the_assessment(tmp_path):
@@ -183,9 +183,10 @@ def test_all_of_it_is_on_the_first_screen_and_the_slider_works(tmp_path, width):
         for part in (".status", "#frame-1 img", "#reals img", "#quality .by-steps"):
             box = page.locator(part).bounding_box()
             assert box["y"] + box["height"] <= 900 and box["width"] >= width / 4, part
-        page.click("label[for=to-frame-0]")
-        page.mouse.move(0, 0)
-        assert page.is_visible("#frame-0") and not page.is_visible("#frame-1")
+        assert not page.is_visible("#frame-0")
+        drag(page, 0.1)
+        page.wait_for_selector("#frame-0")
+        assert page.input_value(".film input") == "0" and not page.is_visible("#frame-1")
         for fold in page.locator("summary").all():
             fold.click()
         assert page.evaluate("document.documentElement.scrollWidth") <= width
@@ -196,6 +197,8 @@ def test_all_of_it_is_on_the_first_screen_and_the_slider_works(tmp_path, width):
         page.set_content(html_of(folder))
         panel, image = (page.locator(part).bounding_box() for part in ("#samples", "#frame-1 img"))
         assert image["width"] > 0.9 * panel["width"] and image["y"] + image["height"] <= 900
+        slider, label = (page.locator(part).bounding_box() for part in (".film input", "#frame-1 figcaption"))
+        assert 0 <= label["y"] - slider["y"] < 40
         assert image["height"] == pytest.approx(image["width"] * 728 / 519, abs=1)
 
 

@@ -25,7 +25,7 @@ from launch.dashboard.follower import Follower
 from launch.dashboard.run_cache import RunCache
 from launch.output import Output
 from tests.support.browser import CHROMIUM, open_browser
-from tests.support.run_folders import Page, make_leader_based_run, make_run, metric_lines, stats_line
+from tests.support.run_folders import Page, make_leader_based_run, make_run, metric_lines, stats_line, write_lines
 from tests.support.wheels import CHECKOUT_PATH
 
 ROOT = Path(__file__).parents[3]
@@ -36,7 +36,6 @@ MARKUP = "<img src=x onerror=alert(1)>"
 def runs(tmp_path, monkeypatch):
     monkeypatch.setattr(run_cache, "LOOK_S", 0.0)
     monkeypatch.setattr(run_cache, "READ_BUDGET_S", 100.0)
-    monkeypatch.setattr(server, "LOOK_S", 0.02)
     make_run(tmp_path / "runs" / "one")
     make_run(tmp_path / "runs" / "two", "seed=2")
     make_leader_based_run(tmp_path / "runs" / "sweep" / "three")
@@ -72,7 +71,7 @@ def test_all_runs_and_each_of_them(client, runs):
     assert links[0] == "../../" and "w1/stats.jsonl" in links
     for link in links[1:]:
         assert client.get(f"/runs/three/{link}").content == (runs / "sweep" / "three" / link).read_bytes()
-    assert "EventSource" in client.get("/live.js").text
+    assert "changes?since=" in client.get("/live.js").text
 
 
 @pytest.mark.slow
@@ -115,35 +114,26 @@ def test_ticked_runs_are_compared(client):
     assert client.get("/compare?run=one&run=../one").status_code == 404
 
 
-@pytest.fixture
-def address(runs):
-    """A server in a process of its own."""
-    command = [sys.executable, "-m", "launch", "dashboard", str(runs), "--port", "0"]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            yield process.stdout.readline().strip()
-        finally:
-            process.send_signal(signal.SIGINT)
-            assert process.wait(20) in (0, 130), "Ctrl-C ends it"
+@pytest.mark.slow
+def test_changes_arrive_and_a_run_may_be_deleted_while_it_is_watched(client, runs):
+    version = re.search(r'data-version="(\d+)"', client.get("/runs/one/").text)[1]
+    assert client.get(f"/runs/one/changes?since={version}").json()["parts"] == {}
+    append(runs / "one", 1010)
+    changed = client.get(f"/runs/one/changes?since={version}").json()["parts"]
+    # The parts without a new value are not sent again.
+    assert "1,010" in changed["state"] and {"samples", "data", "settings"}.isdisjoint(changed)
+    shutil.rmtree(runs / "one")
+    assert client.get("/runs/one/changes").status_code == 404
 
 
 @pytest.mark.slow
-def test_changes_arrive_and_a_run_may_be_deleted_while_it_is_watched(address, runs):
-    address, query = address.split("?")
-    browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
-    with pytest.raises(OSError, match="403") as refusal:
-        browser.open(f"{address}runs/one/")
-    refusal.value.close()
-    with browser.open(f"{address}runs/one/?{query}") as answer:
-        version = re.search(r'data-version="(\d+)"', answer.read().decode())[1]
-    with browser.open(f"{address}runs/one/events?since={version}", timeout=30) as stream:
-        append(runs / "one", 1010)
-        lines = iter(stream.readline, b"")
-        changed = json.loads(next(line for line in lines if line.startswith(b"data: ")).removeprefix(b"data: "))
-        # The parts without a new value are not sent again.
-        assert "1,010" in changed["state"] and {"samples", "data", "settings"}.isdisjoint(changed)
-        shutil.rmtree(runs / "one")
-        assert next(line for line in lines if line.startswith(b"event")) == b"event: gone\n"
+def test_another_run_in_the_same_files_is_read_from_its_start(client, runs):
+    before = client.get("/runs/one/changes").json()
+    for worker in (0, 1):
+        lines = [stats_line(worker, step, d_loss=0.987654321) for step in range(7, 2001, 7)]
+        write_lines(runs / "one" / f"w{worker}" / "stats.jsonl", lines)
+    after = client.get("/runs/one/changes").json()
+    assert after["start"] != before["start"] and "no restart" in after["parts"]["faults"]
 
 
 @pytest.mark.slow
@@ -265,7 +255,7 @@ def test_texts_of_a_run_are_no_markup(client, runs):
 @pytest.mark.slow
 def test_beyond_this_machine_a_token_is_needed(runs):
     with TestClient(server.build(RunCache([runs]), token="right")) as client:
-        for path in ("/", "/runs/one/", "/events", "/live.js", "/?token=wrong", "/?token=", "/?token=%C3%A4"):
+        for path in ("/", "/runs/one/", "/changes", "/live.js", "/?token=wrong", "/?token=", "/?token=%C3%A4"):
             assert client.get(path).status_code == 403, path
         answer = client.get("/?token=right")
         assert answer.status_code == 200 and "token" not in str(answer.url) and "one" in answer.text
@@ -314,6 +304,9 @@ def test_a_folder_that_is_not_there_and_a_port_that_is_taken(runs):
         pytest.raises(UsageError, match="in use.*--port"),
     ):
         server.serve([str(runs)], "127.0.0.1", taken.getsockname()[1], None)
+    for port in (-1, 99999):
+        with pytest.raises(UsageError, match="--port"):
+            server.serve([str(runs)], "127.0.0.1", port, None)
 
 
 # --- in a browser -----------------------------------------------------------------------------------
@@ -349,11 +342,10 @@ def test_a_run_is_watched_in_a_browser_while_it_trains(tmp_path):
                 steps.add(page.inner_text(".status span"))
                 page.wait_for_timeout(300)
             assert len(steps) >= 20 or (local.poll() is not None and len(steps) > 5)
-            frames = page.locator(".film input")
-            frames.nth(3).wait_for(state="attached", timeout=60_000)
-            frames.last.focus()
-            page.keyboard.press("ArrowLeft")
-            assert page.locator(".film label + figure:visible").count() == 1 and not frames.last.is_checked()
+            page.wait_for_selector("#frame-3", state="attached", timeout=60_000)
+            page.press(".film input", "ArrowLeft")
+            page.wait_for_selector(".frames figure:visible:not(:last-child)")
+            assert page.locator(".frames figure:visible").count() == 1
             for width in (360, 1920):
                 page.set_viewport_size({"width": width, "height": 900})
                 assert page.evaluate("document.documentElement.scrollWidth") <= width

@@ -22,6 +22,7 @@ from launch.hosts.control import RemoteRun
 from launch.hosts.listing import parse_hosts
 from launch.hosts.ssh import ConnectionLostError, Host
 from launch.output import Output
+from tests.degan.reports.reading import text_of as report_of
 from tests.support.sshds import CAN_SERVE, Sshds, left_in
 from tests.support.wheels import CHECKOUT_PATH
 from tests.support.workers import DEADLINE_S, wait_for
@@ -276,8 +277,11 @@ def test_a_worker_dies_and_a_connection_breaks_and_the_run_is_whole(sshds, tmp_p
     wait_for((folder / "run" / "w1" / "checkpoints" / "000030").exists, "a checkpoint")
     os.kill(int((folder / "run" / "w1" / "pid").read_text()), signal.SIGKILL)
     one.wait_for("worker 1 died: killed by SIGKILL; the others continue")
+    assert re.search("Running without worker 1 .* worker 1 died: killed by SIGKILL", report_of(tmp_path / "run"))
     gate.touch()
     assert one.end() == 1, one.text
+    page = report_of(tmp_path / "run")
+    assert "Finished without worker 1" in page and re.search("minutes more: (.*)", one.text)[1] in page
     run = read_run(tmp_path / "run")
     assert (
         run.workers[0].step == run.workers[2].step == 120 > run.workers[1].step

@@ -4,6 +4,7 @@ import json
 import os
 import platform
 import pty
+import re
 import select
 import signal
 import socket
@@ -16,6 +17,7 @@ import redis
 
 import degan.settings
 from launch.output import Output
+from tests.degan.reports.reading import text_of
 from tests.support.node_urls import split_socket
 from tests.support.options import with_defaults
 from tests.support.pidfds import pidfd_open
@@ -330,8 +332,11 @@ def test_a_killed_worker_is_reported_and_the_others_go_on(launch, tmp_path):
     os.kill(int((tmp_path / "run/w1/pid").read_text()), signal.SIGKILL)
     run.until("worker 1 died: killed by SIGKILL; the others continue", "restart it with: ")
     assert "worker 1 --config run/experiment.yaml --out run --resume latest" in run.text
+    assert re.search("Running without worker 1 .* worker 1 died: killed by SIGKILL", text_of(tmp_path / "run"))
     open_gate(tmp_path / "run/w0")
     assert run.end() == 1
+    longer = re.search("minutes more: (.*)", run.text)[1]
+    assert f"cd {tmp_path} && {longer}" in text_of(tmp_path / "run")
     assert "w0 finished" in words_of(run) and "w1 died" in run.text
 
 

@@ -156,7 +156,8 @@ def test_the_cause_is_shown_of_several_errors_in_one_look(codes, cause):
     how = f"worker {cause[1]} failed (exit code {cause[0]}); the others are being stopped"
     died = ["worker 0 died: killed by SIGKILL; the others continue. Its log: w0/log.txt\nrestart it with: restart 0"]
     assert one.said == (died if -9 in codes.values() else []) + [how]
-    assert one.events == [("lost", 0)] * (-9 in codes.values()) + [("failed", cause[1], how.split(";", maxsplit=1)[0])]
+    lost = [("lost", 0, "worker 0 died: killed by SIGKILL")] if -9 in codes.values() else []
+    assert one.events == lost + [("failed", cause[1], how.split(";", maxsplit=1)[0])]
     assert one.fleet.calls == ["terminate"]
 
 
@@ -209,7 +210,8 @@ def test_a_restarted_worker_that_finishes_is_no_failure(code, exit_code):
     one = Script(2, {1: {1: code}, 3: {0: 0}})
     one.fleet.workers[1].has_recovered = True
     assert one.run() == RunOutcome(exit_code)
-    assert "worker 1 was restarted" in one.said[-1] and one.events == [("lost", 1)]
+    assert "worker 1 was restarted" in one.said[-1]
+    assert [event[:2] for event in one.events] == [("lost" if code < 0 else "alone", 1)]
 
 
 def test_a_worker_restarted_by_hand_is_awaited_and_reported_once():

@@ -1,6 +1,7 @@
 """A run seen through its nodes: its state, the request to stop, and the page that follows it."""
 
 import json
+import subprocess
 import time
 
 import pytest
@@ -8,8 +9,11 @@ import pytest
 import degan.settings
 from degan.cli import status
 from degan.errors import UsageError
+from degan.settings.credentials import load_secret
+from degan.settings.security import new_secret
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.state import run_state
+from degan.utils.atomic import PRIVATE, write_atomically
 from launch.dashboard.follower import Follower
 from launch.output import Output
 from launch.status import remote as looking
@@ -17,6 +21,7 @@ from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.observer import RunObserver
 from peers.types import Lease
 from tests.support.run_folders import metric_lines, stats_line
+from tests.support.secured import tls_server
 from tests.support.servers import free_port, redis_server
 from tests.support.workers import wait_for
 
@@ -28,15 +33,16 @@ KEY = b"k" * 32
 class Present:
     """A worker that is there: it holds its lease, and tells its newest records."""
 
-    def __init__(self, urls: list[str], number: int, run_key: bytes | None = None):
+    def __init__(self, urls: list[str], number: int, run_key: bytes | None = None, lease_s: float = 20.0):
+        self._lease_s = lease_s
         self.bus = RedisBus("seen", number, urls, f"life{number}", (), 10, 10, run_key=run_key)
         self._lease = Lease(number, f"life{number}", "here", 1, "", "training", step=7, heard=[int(time.time())] * 2)
-        self.bus.acquire_lease(self._lease, 20.0, lambda old: True)
+        self.bus.acquire_lease(self._lease, lease_s, lambda old: True)
 
     def tell(self, step: int) -> None:
         metrics = {line["metric"]: line for line in metric_lines(self.bus.worker, [step])}
         self.bus.set_status(json.dumps({"stats": stats_line(self.bus.worker, step), "metrics": metrics}).encode())
-        self.bus.renew_lease(self._lease, 20.0)
+        self.bus.renew_lease(self._lease, self._lease_s)
 
 
 @pytest.fixture
@@ -116,6 +122,28 @@ def test_the_page_follows_a_run_by_its_nodes(urls, file, tmp_path):
     follower.close()
     assert run_state(run).name == "stopped"
     one.bus.close()
+
+
+@pytest.mark.skipif(tls_server() is None, reason="no redis-server >= 7 with TLS on PATH")
+def test_a_wrong_secret_is_named(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("right", "experiment"):
+        write_atomically(tmp_path / f"{name}.secret", new_secret(), mode=PRIVATE)
+    url = f"rediss://127.0.0.1:{free_port()}"
+    settings = degan.settings.load("smoke", [f"peers=[{url}]", "security.secret=experiment.secret"])
+    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(settings))
+    (tmp_path / "node.pem").write_text(load_secret("right.secret").pem)
+    files = [word for option in ("cert", "key", "ca-cert") for word in (f"--tls-{option}-file", "node.pem")]
+    command = [tls_server(), "--bind", "127.0.0.1", "--port", "0", "--tls-port", url.rpartition(":")[2], *files]
+    with subprocess.Popen([*command, "--save", ""], stdout=subprocess.PIPE, text=True) as node:
+        try:
+            assert any("Ready to accept" in line for line in node.stdout)
+            with pytest.raises(UsageError, match="experiment.secret .* another secret"):
+                status.show("experiment.yaml", False, False, Output())
+            with pytest.raises(UsageError, match="experiment.secret .* another secret"):
+                status.stop("experiment.yaml", Output())
+        finally:
+            node.kill()
 
 
 def test_what_names_no_nodes_or_no_worker_is_one_line(file, tmp_path, capsys):
