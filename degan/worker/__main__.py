@@ -275,7 +275,7 @@ class _Worker:
         """Write the report, and suggest the next command. A launcher, `degan join` and `degan.train` do their own."""
         is_launched = self.console.is_launched or IN_TASK in os.environ
         if exit_code == 0 and not (is_launched or self.origin.is_thread or self.settings.security.study):
-            if self.arguments.join is None:
+            if self.arguments.join is None and not next_command.has_password(self.origin.command_line):
                 self.console.record_resume(next_command.worker_resume_command(self.origin.command_line), self.out)
             self._write_report()
             end = events.worker_end_event(self.home)

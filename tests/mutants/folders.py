@@ -94,9 +94,9 @@ MUTANTS = (
     ),
     Mutant(
         "a worker of another host is blamed",
-        "degan/reports/sections/faults.py",
-        "if worker.number not in run.absent]",
-        "if True]",
+        "degan/storage/runs/state.py",
+        "        if number not in run.absent\n",
+        "",
         FRAGMENTS + "test_a_worker_of_another_host_is_neither_silent_nor_dead",
     ),
     Mutant(

@@ -17,6 +17,7 @@ from degan.reports.pages import cross_validation, data_differences
 from degan.reports.pages.data_differences import USER_DATASETS, DataComparison
 from degan.settings.dotted import MISSING, blocks_of, value_of
 from degan.settings.loading import PRIVATE
+from degan.settings.schema.run import UNLIMITED_STEPS
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import Run, check_single_run, read_run
@@ -274,6 +275,6 @@ def _describe_setting(key: str, value: Any) -> list[str]:
     last = key.rpartition(".")[2].partition(" ")[0]
     if value is MISSING or isinstance(value, list):
         return []
-    if value is None:
+    if value is None or (key, value) == ("run.steps", UNLIMITED_STEPS):
         return [f"{last} null"]
     return [str(value) if last in ("name", "kind") else f"{last} {value}"]

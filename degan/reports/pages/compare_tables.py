@@ -21,6 +21,7 @@ from degan.reports.pages.compare_data import (
 )
 from degan.reports.text import DASH, byte_size, count, finite, many, or_dash, seconds, short, word
 from degan.settings.dotted import MISSING
+from degan.settings.schema.run import UNLIMITED_STEPS
 from degan.storage.runs import facts, likeness, losses, metrics, state
 from degan.storage.runs.facts import EvaluationPoint
 
@@ -213,6 +214,8 @@ def settings_table(entries: Sequence[ComparedRun]) -> tuple[TextTable, dict[str,
     exclusive: dict[str, list[tuple[str, str]]] = {}
     for key in [*differences(entries), *private_differences(entries)]:
         values = [entry.shown_setting(key) for entry in entries]
+        if key == "run.steps":
+            values = [None if value == UNLIMITED_STEPS else value for value in values]
         cells = [_format_setting(value) for value in values]
         owners = {
             (one.run.mode, cell)

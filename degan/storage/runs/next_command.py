@@ -70,7 +70,7 @@ def fork_command(folder: Path, step: int | None = None) -> str:
 
 def after_stop(command_line: Sequence[str]) -> str:
     """The hint on how to resume a worker that was started with `command_line` and stopped early."""
-    if _has_password(command_line):
+    if has_password(command_line):
         is_extension = _without("--minutes", command_line) != list(command_line)
         return f"to resume, run the same command {'without --minutes' if is_extension else 'with --resume latest'}"
     return f"to resume: {worker_resume_command(command_line)}"
@@ -78,14 +78,14 @@ def after_stop(command_line: Sequence[str]) -> str:
 
 def worker_resume_command(command_line: Sequence[str]) -> str:
     """The command that resumes a worker, without extending the run again."""
-    if _has_password(command_line):
+    if has_password(command_line):
         return "the same command with --resume latest"
     words = _without("--resume", _without("--minutes", command_line))
     end = words.index("--") if "--" in words else len(words)
     return shlex.join([*words[:end], "--resume", "latest", *words[end:]])
 
 
-def _has_password(command_line: Sequence[str]) -> bool:
+def has_password(command_line: Sequence[str]) -> bool:
     return any("://" in argument and "@" in argument for argument in command_line)
 
 

@@ -140,7 +140,8 @@ def _has_final_model(run: Run, number: int) -> bool:
 def _minutes(run: Run) -> tuple[float, float] | None:
     if run.experiment is None or not (limit := run.experiment.run.minutes):
         return None
-    if run.planned_steps == run.experiment.run.steps != UNLIMITED_STEPS:
+    steps = run.experiment.run.steps
+    if steps != UNLIMITED_STEPS and run.planned_steps == steps:
         # The steps run out first.
         return None
     spent_s = max(map(facts.wall_s, run.workers.values()), default=0.0)

@@ -152,7 +152,7 @@ def test_a_run_that_is_limited_by_minutes_shows_them(tmp_path, capsys, estimate)
     with hold(folder / "w0/pid"), hold(folder / "w1/pid"):
         assert "500 steps, 2 of 8 minutes about 6 min left" in text_of(folder)
         assert "about 6 min left" in terminal(folder, capsys)
-    assert "1,000,000,000" not in comparison(tmp_path, folder, make_run(tmp_path / "other")).partition("Settings")[0]
+    assert not re.search("1,?000,?000,?000", comparison(tmp_path, folder, make_run(tmp_path / "other")))
 
 
 @pytest.mark.slow

@@ -73,6 +73,7 @@ def test_only_the_browser_with_the_token_is_admitted(browser, page):
     page.wait_for_selector("#pulse:has-text('not admitted')")
 
 
+@pytest.mark.release
 def test_seven_tabs_load_and_have_the_names_of_their_runs(page):
     tabs = [page.context.new_page() for _ in range(7)]
     names = ["one", "two"] * 3 + ["one"]
@@ -82,6 +83,7 @@ def test_seven_tabs_load_and_have_the_names_of_their_runs(page):
     assert [(tab.inner_text("h1"), tab.title().split()[0]) for tab in tabs] == [(name, name) for name in names]
 
 
+@pytest.mark.release
 def test_enter_filters_and_a_comparison_fits_a_phone(page):
     page.set_viewport_size({"width": 390, "height": 844})
     page.check("#tick-one")
@@ -124,6 +126,7 @@ def test_an_earlier_frame_stays_and_escape_closes_it(page, served):
     page.wait_for_selector(".frames figure:visible :text-is('Step 500')")
 
 
+@pytest.mark.release
 def test_a_run_that_is_started_again_replaces_the_old_one(page, served):
     page.goto(f"{page.url}runs/again/")
     shutil.rmtree(served[0] / "again")
@@ -133,6 +136,7 @@ def test_a_run_that_is_started_again_replaces_the_old_one(page, served):
     page.wait_for_selector(".status :text('500 steps')")
 
 
+@pytest.mark.release
 def test_a_death_reaches_every_section_although_no_file_changes(page, served):
     folder = served[0] / "dying"
     for worker in (0, 1):

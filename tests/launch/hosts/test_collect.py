@@ -106,7 +106,9 @@ def files_of(folder: Path) -> dict[str, bytes]:
 
 def page_of(folder: Path) -> str:
     report.write_report(folder)
-    text = Page((folder / "report.html").read_text()).text
+    html = (folder / "report.html").read_text()
+    # The title is the name of the folder.
+    text = Page(html.replace(f"<title>{folder.name} ", "<title>").replace(f"<h1>{folder.name}<", "<h1><")).text
     # The settings that are private to a host, below which no figure comes.
     return text.partition("Settings and versions")[0]
 
