@@ -12,7 +12,6 @@ from degan.storage.runs import events, next_command
 from degan.storage.runs.folder import Run
 from degan.storage.runs.losses import Loss
 from degan.storage.runs.state import RunState
-from degan.utils.logs import LOG
 
 # The word after each of these names the run folder.
 BEFORE_FOLDER = ("local", "hosts", "--out")
@@ -28,20 +27,13 @@ def hints(run: Run, now: RunState, lost: list[Loss]) -> list[str]:
     if not commands:
         commands = [one for number in run.workers for one in _recorded(run.folder / f"w{number}", run.folder)]
     if not commands and next_command.has_checkpoint(run.folder):
-        commands = [_unrecorded(run.folder)]
+        commands = [f"the command that started this run, with --out {shlex.quote(str(run.folder.resolve()))} --resume"]
 
     if now.name == "finished" and not any(one.has_left for one in lost):
         lines = [next_command.to_extend(run.folder, settings, command) for command in extensions or commands]
     else:
         lines = [next_command.to_resume(run.folder, command) for command in commands]
     return list(filter(None, lines))
-
-
-def _unrecorded(run: Path) -> str:
-    """Only a worker's `--resume` needs a value. A launcher leaves a log or a job script in the run folder."""
-    has_launcher = (run / LOG).exists() or any(run.glob("job.*"))
-    resume = "--resume" if has_launcher else "--resume latest"
-    return f"the command that started this run, with --out {shlex.quote(str(run.resolve()))} {resume}"
 
 
 def _recorded(home: Path, run: Path) -> list[str]:

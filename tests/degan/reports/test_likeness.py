@@ -64,8 +64,7 @@ def folder(tmp_path):
 def test_the_report(folder):
     parts = {name: Page(html).text for name, html in render_sections(read_run(folder)).items() if html}
     assert list(parts)[:3] == ["state", "samples", "quality"]
-    assert f"samples are copies of training images {COPIES} To train" in parts["state"]
-    assert parts["state"].endswith("degan local --resume --minutes N")
+    assert parts["state"].endswith(f"samples are copies of training images {COPIES}")
     assert parts["quality"].startswith(
         f"Copies: 25 of 500 samples copy a training image; {SEARCHED}. Classifier distance"
     ), "FD-DINOv2 has a single value, and so no curve"
