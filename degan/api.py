@@ -607,7 +607,7 @@ def _launch(settings: degan.settings.Experiment, folder: Path, code: str, resume
         launch_plan = plan.make(str(file), str(folder), resume=resume, code=code or None)
         exit_code = local.run(launch_plan, Output(), list(sys.orig_argv))
     if exit_code:
-        failures = [event for event in events.launcher_events(folder) if event.name in ("lost", "failed")]
+        failures = [event for event in events.launcher_events(folder) if event.name in ("lost", "alone", "failed")]
         failed = list(dict.fromkeys(event.worker for event in failures if event.worker is not None))
         # The first failure may be the cause of the last: a worker waits in vain for one that has died.
         shown = dict.fromkeys([*failed[:1], *failed[-1:]])

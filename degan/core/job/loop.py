@@ -485,7 +485,9 @@ class Loop:
         # Without Redis the parts in flight may have reached only some peers, and an interim checkpoint drops them.
         has_outage = lease is not None and lease.has_outage
         keeps_interim = has_outage and self._checkpoints.is_interim(self._checkpoints.committed)
-        if not keeps_interim:
+        if keeps_interim:
+            step = self._checkpoints.committed
+        else:
             self.saver.save(step, is_result=decision is not StopDecision.GIVE_UP)
         self.has_left = True
         self._coverage.end()
