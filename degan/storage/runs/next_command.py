@@ -34,15 +34,21 @@ def after_finish(folder: Path, settings: Experiment, code: str | None = None) ->
     return f"to {purpose}: {shlex.join([*args, *(['--code', code] if code and not settings.is_script else [])])}"
 
 
-def can_extend(folder: Path, settings: Experiment) -> bool:
-    """Whether `--minutes` can train a finished run longer."""
-    has_ended_early = choice.last_step(folder, 0) > 0
-    return not has_ended_early and not extending.why_fixed(settings)
+def has_checkpoint(folder: Path) -> bool:
+    return any(folder.glob("w*/checkpoints/[!.]*"))
+
+
+def to_resume(folder: Path, resume_command: str) -> str:
+    """The hint after a run that has not finished."""
+    if has_checkpoint(folder):
+        return f"to resume: {resume_command}"
+    return f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}"
 
 
 def to_extend(folder: Path, settings: Experiment, resume_command: str) -> str:
     """The hint on how to train a finished run longer; "" if `--minutes` cannot do that."""
-    if not can_extend(folder, settings):
+    has_ended_early = choice.last_step(folder, 0) > 0
+    if has_ended_early or extending.why_fixed(settings):
         return ""
     minutes = max(MIN_SUGGESTED_MINUTES, round(settings.run.minutes or 0))
     return f"to train {minutes} minutes more: {resume_command} --minutes {minutes}"
@@ -64,7 +70,7 @@ def fork_command(folder: Path, step: int | None = None) -> str:
 
 def after_stop(command_line: Sequence[str]) -> str:
     """The hint on how to resume a worker that was started with `command_line` and stopped early."""
-    if _has_password(command_line):
+    if has_password(command_line):
         is_extension = _without("--minutes", command_line) != list(command_line)
         return f"to resume, run the same command {'without --minutes' if is_extension else 'with --resume latest'}"
     return f"to resume: {worker_resume_command(command_line)}"
@@ -72,14 +78,14 @@ def after_stop(command_line: Sequence[str]) -> str:
 
 def worker_resume_command(command_line: Sequence[str]) -> str:
     """The command that resumes a worker, without extending the run again."""
-    if _has_password(command_line):
+    if has_password(command_line):
         return "the same command with --resume latest"
     words = _without("--resume", _without("--minutes", command_line))
     end = words.index("--") if "--" in words else len(words)
     return shlex.join([*words[:end], "--resume", "latest", *words[end:]])
 
 
-def _has_password(command_line: Sequence[str]) -> bool:
+def has_password(command_line: Sequence[str]) -> bool:
     return any("://" in argument and "@" in argument for argument in command_line)
 
 
