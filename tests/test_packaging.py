@@ -72,6 +72,7 @@ TYPED = {
     "evaluate": "evaluate classifier",
     "export": "export run --out generator.safetensors",
     "predict": "predict classifier samples.png --out predictions.csv",
+    "project": "project run samples.png --out latents.npz --pixels-only --iterations 2",
     "ensemble": "ensemble cells --out mixture --size 2 --samples 64 --generations 2",
     "distill": "distill taught --stage evaluate",
     "privacy": "privacy gossip",

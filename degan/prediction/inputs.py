@@ -98,11 +98,12 @@ class Inputs:
 
     # --- files ----------------------------------------------------------------------------------
 
-    def read_paths(self, paths: Sequence[Path], out: Path | None) -> NamedSamples:
-        """Yield the samples of files and folders, except `out`. Raises DataError if no usable file is found."""
+    def read_paths(self, paths: Sequence[Path], outputs: Sequence[Path]) -> NamedSamples:
+        """Yield the samples of files and folders, except `outputs`. Raises DataError if no usable file is found."""
         files = [one for path in paths for one in self._list_files(path, has_prefix=len(paths) > 1)]
-        out_path = None if out is None else out.resolve()
-        files = [one for one in files if one.image is not None or one.path.resolve() != out_path]
+        written = {one.resolve() for one in outputs if one.exists()}
+        if written:
+            files = [one for one in files if one.path.resolve() not in written]
         if not files and not self.failed:
             others = "".join(f" ({reason}: {example})" for reason, (_, example) in list(self.left_out.items())[:1])
             is_custom = self._description.preprocessing.origin == "dataset"

@@ -23,7 +23,7 @@ from degan.errors import DataError, UsageError
 from degan.prediction import output
 from degan.prediction.inputs import Arguments, Inputs, NamedSamples
 from degan.prediction.predictor import PROBABILITIES, BatchOutputs, Predictor
-from degan.storage.artifacts.description import TrainingOrigin
+from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.runs.folder import worker_folders
 from degan.storage.runs.model_names import Name
 from degan.trained.as_called import OUTPUTS
@@ -111,8 +111,9 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
     collected: list[BatchOutputs] = []
 
     def batches() -> Iterator[tuple[list[str], BatchOutputs]]:
-        with _progress() as show:
-            for names, outputs in _predict_batches(predictor, _read_samples(request, predictor, inputs), inputs):
+        samples = read_samples(request, described, inputs, [] if out is None else [out])
+        with progress("predicting") as show:
+            for names, outputs in _predict_batches(predictor, samples, inputs):
                 result.count += len(names)
                 show(inputs.done, result.count)
                 if keeps_answers:
@@ -120,7 +121,7 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
                     collected.extend([outputs] if is_classifier or out is None else [])
                 yield names, outputs
         if not result.count:
-            raise _no_samples_error(inputs)
+            raise no_samples_error(inputs)
 
     # Seed the user's code for reproducibility, and restore the caller's random generators afterwards.
     with user_code.fixed_seed():
@@ -135,50 +136,46 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
     if collected:
         _store_outputs(result, collected)
     result.failed = inputs.failed
-    result.notes = _collect_notes(inputs)
+    result.notes = input_notes(request, described, inputs)
     if unseen := described.training.unseen:
         how = " alone," if described.training.is_alone else ""
         result.notes.append(f"this model has trained{how} without any {few(unseen)}, so it cannot recognise these")
-    for kind in sorted(inputs.preprocessor.kinds_by_site) if request.worker is None else ():
-        has_sites = request.model.is_dir() and len(worker_folders(request.model)) > 1
-        result.notes.append(
-            f"{kind} are scaled by {described.preprocessing.scales[kind]}, as at worker {described.training.worker}, "
-            "but each site has trained with its own range; for another site's images, "
-            + ("add its --worker N" if has_sites else "give its range as --window LOW HIGH")
-        )
-    if request.window is not None and not inputs.preprocessor.has_scaled:
-        result.notes.append("--window is not applied: no input has values that degan scales by a range")
-    if request.as_samples and described.preprocessing.origin != "dataset":
-        result.notes.append("--as-samples has no effect, because the model has no custom dataset; leave it out")
     if is_classifier and not described.class_names:
         result.notes.append("the run does not record the names of its classes, so they are numbered; see data.classes")
     return result
 
 
 def _check(request: Request) -> None:
+    out = request.out
+    if out is not None and (out.suffix.lower() not in output.KINDS or out.is_dir()):
+        raise UsageError(f"--out {out}: expected a file that ends with {' or '.join(output.KINDS)}")
+    check_inputs(request)
+    if out is not None and output.is_other_table(out):
+        raise UsageError(f"--out {out} is a table of something other than predictions; choose another name")
+
+
+def check_inputs(request: Request) -> None:
+    """Refuse an invalid window, a missing input, and an output that is an input. Raises UsageError."""
     window, out = request.window, request.out
     if window is not None and not (len(window) == 2 and -math.inf < window[0] < window[1] < math.inf):
         raise UsageError("--window: expected the lowest and the highest value, such as -160 240; not centre and width")
-    if out is not None and (out.suffix.lower() not in output.KINDS or out.is_dir()):
-        raise UsageError(f"--out {out}: expected a file that ends with {' or '.join(output.KINDS)}")
     for path in () if isinstance(request.inputs, Mapping) else request.inputs:
         if not path.exists():
             raise UsageError(f"there is no {shown(path)}; name the file or the folder with the new data")
         if out is not None and out.exists() and out.samefile(path):
             raise UsageError(f"--out {out} would replace the input; choose another name")
-    if out is not None and output.is_other_table(out):
-        raise UsageError(f"--out {out} is a table of something other than predictions; choose another name")
 
 
-def _read_samples(request: Request, predictor: Predictor, inputs: Inputs) -> NamedSamples:
+def read_samples(request: Request, described: Description, inputs: Inputs, outputs: Sequence[Path]) -> NamedSamples:
+    """The samples of the request's inputs, without the files that the command itself writes."""
     if isinstance(request.inputs, Mapping):
         return inputs.read_memory({key: to_array(one) for key, one in request.inputs.items()})
-    make = user_code.optional_part("dataset") if predictor.described.preprocessing.origin == "dataset" else None
+    make = user_code.optional_part("dataset") if described.preprocessing.origin == "dataset" else None
     if make is not None and make.root is not None and not request.as_samples:
         return inputs.read_dataset(make, request.inputs, has_prefix=len(request.inputs) > 1)
-    if predictor.described.preprocessing.origin == "dataset" and predictor.described.sample_shape:
+    if described.preprocessing.origin == "dataset" and described.sample_shape:
         inputs.notes.append("your dataset has not read these files; they are treated as samples that it would give")
-    return inputs.read_paths(request.inputs, request.out)
+    return inputs.read_paths(request.inputs, outputs)
 
 
 def _predict_batches(
@@ -219,38 +216,52 @@ def _store_outputs(result: Predictions, collected: list[BatchOutputs]) -> None:
         result.outputs[key] = np.concatenate(arrays) if is_uniform else [row for array in arrays for row in array]
 
 
-def _no_samples_error(inputs: Inputs) -> DataError:
+def no_samples_error(inputs: Inputs) -> DataError:
     if not inputs.failed:
         reason, (_, example) = next(iter(inputs.left_out.items()))
-        return DataError(f"no sample to predict ({reason}: {example}); name other files")
+        return DataError(f"no usable sample ({reason}: {example}); name other files")
     (name, reason) = next(iter(inputs.failed.items()))
     more = len(inputs.failed) - 1
     return DataError(f"{shown(name)}: {reason}" + (f" (and none of the {more:,} others can be used)" if more else ""))
 
 
-def _collect_notes(inputs: Inputs) -> list[str]:
+def input_notes(request: Request, described: Description, inputs: Inputs) -> list[str]:
+    """The messages about how the inputs have been read."""
+
     def counted(count: int, example: str) -> str:
         return example + (f" and {count - 1:,} more" if count > 1 else "")
 
-    return [
+    notes = [
         *inputs.notes,
         *inputs.remarks.as_remarks(),
         *(f"left out, {reason}: {counted(*entry)}" for reason, entry in inputs.left_out.items()),
     ]
+    for kind in sorted(inputs.preprocessor.kinds_by_site) if request.worker is None else ():
+        has_sites = request.model.is_dir() and len(worker_folders(request.model)) > 1
+        notes.append(
+            f"{kind} are scaled by {described.preprocessing.scales[kind]}, as at worker {described.training.worker}, "
+            "but each site has trained with its own range; for another site's images, "
+            + ("add its --worker N" if has_sites else "give its range as --window LOW HIGH")
+        )
+    if request.window is not None and not inputs.preprocessor.has_scaled:
+        notes.append("--window is not applied: no input has values that degan scales by a range")
+    if request.as_samples and described.preprocessing.origin != "dataset":
+        notes.append("--as-samples has no effect, because the model has no custom dataset; leave it out")
+    return notes
 
 
 @contextlib.contextmanager
-def _progress() -> Iterator[Callable[[float, int], None]]:
+def progress(activity: str) -> Iterator[Callable[[float, int], None]]:
     """Yield a callback that takes the completed fraction and the number of samples; it writes to standard error."""
     if sys.stderr.isatty():
         with Progress(console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
-            task = bar.add_task("predicting", total=1)
+            task = bar.add_task(activity, total=1)
             yield lambda done, count: bar.update(task, completed=done, description=f"{count:,} samples")
         return
     pacer = Pacer(time.monotonic)
 
     def line(done: float, count: int) -> None:
         if pacer.is_due():
-            print(f"predicting: {done:.0%}, {count:,} samples", file=sys.stderr, flush=True)
+            print(f"{activity}: {done:.0%}, {count:,} samples", file=sys.stderr, flush=True)
 
     yield line

@@ -22,6 +22,7 @@ EXAMPLES = {
     "stop": "runs/demo",
     "predict": "runs/cells ~/images --out predictions.csv",
     "generate": "runs/mine --count 64 --out samples.png",
+    "project": "runs/mine ~/images --out latents.npz",
     "export": "runs/demo --out model.safetensors",
     "evaluate": "runs/cells --set data.root=other-images",
     "report": "runs/demo",
