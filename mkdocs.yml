@@ -65,6 +65,7 @@ nav:
       - Monitoring and comparing runs: monitoring.md
       - Evaluation: evaluation.md
       - Using a model: predict.md
+      - Projecting images: projecting.md
   - Train other models:
       - Classifiers: classifiers.md
       - Your own training loop: own-loop.md

@@ -151,4 +151,5 @@ class Search:
 
 
 def _thumbnails(images: torch.Tensor) -> torch.Tensor:
-    return F.adaptive_avg_pool2d(images, [min(THUMBNAIL_SIDE, side) for side in images.shape[2:]]).flatten(1)
+    height, width = (min(THUMBNAIL_SIDE, side) for side in images.shape[2:])
+    return F.adaptive_avg_pool2d(images, (height, width)).flatten(1)

@@ -54,6 +54,7 @@ AT_RELEASE = (
     "docs/own-code.md",
     "docs/own-loop.md",
     "docs/predict.md",
+    "docs/projecting.md",
     "docs/results.md",
 )
 FENCED = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
