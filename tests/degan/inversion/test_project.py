@@ -207,6 +207,24 @@ def test_the_outputs_are_private_and_are_never_taken_for_data(built_in, tmp_path
     assert {stat.S_IMODE((folder / name).stat().st_mode) for name in ("0.npz", "0.pairs.png")} == {0o600}
 
 
+def test_a_custom_dataset_reads_the_images(built_in, tmp_path):
+    def dataset(root):
+        images = (np.asarray(Image.open(file)) for file in sorted(Path(root).rglob("*.png")))
+        return [(torch.tensor(image).permute(2, 0, 1) / -127.5 + 1, 0) for image in images]
+
+    settings = {
+        "peers": 1,
+        "mode": {"name": "local"},
+        "data": {"root": str(data_of(built_in) / "ant"), "batch_size": 4, "split": {"kind": "iid"}},
+        "model": {"name": "mlp", "latent": LATENT, "hidden": 16, "image_size": SIDE},
+        "run": {"steps": 1, "evaluate_every": 0, "snapshot_every": 0},
+    }
+    run = degan.train(settings, data=dataset, out=tmp_path / "run", processes=False)
+    found = run.project(data_of(built_in) / "bee", tmp_path / "a.npz", **FAST)
+    shown = assert_pairs(tmp_path / "a.npz", run.generate(latents=found)["images"])
+    assert np.array_equal(255 - shown, Image.open(data_of(built_in) / "bee/0.png"))
+
+
 class Noise(nn.Module):
     def forward(self, hidden):
         return hidden + 0.3 * torch.randn_like(hidden)
