@@ -28,6 +28,7 @@ from typing import Any
 import degan.settings
 from degan import user_code
 from degan.errors import RunError, UsageError
+from degan.inversion.options import ITERATIONS, ProjectOptions
 from degan.parsing.hook_names import GAN_LOSSES, TASK
 from degan.parsing.unused_names import GAN_HINT
 from degan.settings.algorithms import CustomSettings, class_settings, overridden_defaults, plain
@@ -196,6 +197,58 @@ class Run:
             log.warning("%s", sampler.units_caveat)
         labels = sampler.drawn if label is None else (sampler.label_of(str(label), log.warning, "label="),)
         return as_arrays(draw(sampler, options.draws, int(seed), labels, interpolate, balanced=False))
+
+    def project(
+        self,
+        images: Any,
+        out: str | Path | None = None,
+        *,
+        label: int | str | None = None,
+        class_folders: bool = False,
+        iterations: int = ITERATIONS,
+        pixels_only: bool = False,
+        seed: int = 0,
+        worker: int | None = None,
+        model: str | None = None,
+        step: int | None = None,
+        device: str | None = None,
+        window: Sequence[float] | None = None,
+        as_samples: bool = False,
+        code: str | Path | None = None,
+    ) -> dict[str, Any]:
+        """Find the latent of each image, like `degan project`. `folder` may also be a file from `degan export`.
+
+        Args:
+            images: a file or a folder, or a list of them; or an array of images.
+            out: an .npz file to write; the image of the pairs is written beside it.
+            label: the class of all images, by its index or its name; None to find each image's class.
+            class_folders: take each image's class from the name of its folder.
+            iterations: the optimiser's steps for each image.
+            pixels_only: compare the pixels without the ResNet's features, which is faster.
+            seed: the seed of the samples from which the search starts.
+            worker, model, step, device: as in `generate`.
+            window, as_samples, code: as in `predict`.
+
+        Returns:
+            Arrays by name, as in the file: `latents`, `files`, `errors` and, with classes, `labels` and `class_names`.
+                `generate(latents=...)` takes this dict.
+
+        Raises:
+            UsageError: the run has no generator of images, an argument is invalid, or no image can be read.
+        """
+        from degan.inversion.run import project
+        from degan.prediction.run import Request, as_inputs
+
+        folder, out_path = Path(self.folder), None if out is None else Path(out)
+        class_name = None if label is None else str(label)
+        options = ProjectOptions(class_name, class_folders, iterations, pixels_only, seed, step)
+        options.check("{}={!r}")
+        name = model_names.from_arguments(model, step=step)
+        request = Request(folder, as_inputs(images), out_path, worker, name, device, window, as_samples)
+        user_code.use(None if code is None else str(code))
+        parts = {} if code else {**_networks_of(folder), **_FUNCTIONS_BY_RUN.get(folder.resolve(), {})}
+        with user_code.using(parts):
+            return project(request, options, log.warning, "label=").arrays
 
     def metrics(self) -> list[dict[str, Any]]:
         """Return one dict per logged metric value, with the keys worker, step, metric and value.
