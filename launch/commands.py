@@ -124,7 +124,7 @@ EXAMPLES = """examples:
 
 degan COMMAND --help says more, and degan --docs [PAGE] prints the manual."""
 # For each optional module, the extra or the package that has it.
-EXTRAS = {"starlette": "dashboard", "uvicorn": "dashboard", "anyio": "dashboard", "sklearn": "scikit-learn"}
+EXTRAS = {"starlette": "dashboard", "uvicorn": "dashboard", "sklearn": "scikit-learn"}
 # The values of these options begin with a dash, which argparse takes for another option.
 PASS_THROUGH_OPTIONS = ("--sbatch", "--with")
 

@@ -15,6 +15,7 @@ from degan import user_code
 from degan.data import generated
 from degan.data.declared import find_class_index
 from degan.data.names import few, shown
+from degan.data.proportions import resized_to
 from degan.errors import CacheError, UsageError, WeightsError, os_errors
 from degan.inversion import output
 from degan.inversion.distance import Distance
@@ -90,7 +91,7 @@ def project(request: Request, options: ProjectOptions, note: Note, label_option:
         for batch in itertools.batched(targets, generator.batch_size * len(sampler.renderer.members), strict=False):
             arrays, tiles = _project_batch(batch, search, sampler)
             rows.append(arrays)
-            pairs.extend(tiles[: output.max_pairs(saved.sample_shape) - len(pairs)])
+            pairs.extend(tiles[: output.max_pairs(sampler.written_shape) - len(pairs)])
             count += len(batch)
             show(inputs.done, count)
     if not rows:
@@ -178,7 +179,8 @@ def _project_batch(
         del found["members"]
     arrays = {name: values.numpy() for name, values in found.items()}
     arrays |= {"files": np.array([one.name for one in batch], np.str_), "errors": errors}
-    return arrays, to_uint8(torch.cat([images, samples], dim=3))
+    shown_pair = [resized_to(one, sampler.written_shape) for one in (images, samples)]
+    return arrays, to_uint8(torch.cat(shown_pair, dim=3))
 
 
 def _record(saved: Saved, files: Sequence[Path], note: Note) -> None:

@@ -142,11 +142,12 @@ def test_float_labels_are_classes_where_the_loss_needs_that(loss, labels, output
     assert (train.sample_shape, train.classes) == (((4,), ("0", "1")) if are_classes else ((), ("all samples",)))
 
 
-def test_a_dataset_without_a_root_gets_the_part_as_it_did(tmp_path, monkeypatch, caplog):
+def test_a_dataset_without_a_root_is_refused(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     parts = {"train": (INPUTS[:70], LABELS[:70]), "test": (INPUTS[70:], LABELS[70:])}
     user_code.give({"dataset": lambda root, scale=1: parts[root]})
-    assert len(dataset(Data(name="own")).read("test")) == 30 and "data.root" in caplog.text
+    with pytest.raises(UsageError, match=r"data\.root"):
+        dataset(Data(name="own")).read("test")
 
 
 @pytest.mark.slow
