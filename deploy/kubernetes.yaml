@@ -52,7 +52,12 @@ stringData:
       folds: null
       fold: null
       earlier_runs: []
-    model: {name: dcgan, latent: 64, width: 32, image_size: 32}
+    model:
+      name: dcgan
+      latent: 64
+      width: 32
+      image_size: 32
+      grown_from: []
     conditional: false
     class_statistics: false
     keep_local: []
@@ -243,7 +248,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-e65235bb --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-35c4a957 --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

@@ -42,7 +42,12 @@ data:
   folds: null
   fold: null
   earlier_runs: []
-model: {name: dcgan, latent: 64, width: 32, image_size: 32}
+model:
+  name: dcgan
+  latent: 64
+  width: 32
+  image_size: 32
+  grown_from: []
 conditional: false
 class_statistics: false
 keep_local: []
