@@ -355,8 +355,12 @@ def test_a_private_dataset_has_a_guarantee_which_a_gan_on_it_alone_inherits(site
     assert cards_of("gan") == [True] * 3
     assert cards_of("warm", init_from=str(tmp_path / "gan")) == [False] * 3
     real = save(tmp_path / "set/dark/real.png", np.zeros((32, 32), np.uint8))
+    labels = tmp_path / "set/metadata.csv"
+    listed = labels.read_bytes()
+    labels.write_bytes(listed + b"dark/real.png,dark,0\n")
     assert cards_of("mixed") == [False] * 3
     real.unlink()
+    labels.write_bytes(listed)
     assert cards_of("mixed", run={"steps": 2, "evaluate_every": 0}) == [False] * 3, "it has seen the real image"
 
 
