@@ -86,7 +86,8 @@ def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, me
     writer = {".onnx": _write_onnx, ".pt": _write_torchscript, ".safetensors": _write_safetensors}[out.suffix]
     for module in network.modules():
         # The exporters read the signature of `forward`, and TorchScript also the annotations of each class.
-        for owner in (module.forward, *type(module).__mro__):
+        make_inspectable(module.forward)
+        for owner in type(module).__mro__:
             make_inspectable(owner)
     try:
         # The tracers emit deprecation warnings, on which the user cannot act.

@@ -130,9 +130,9 @@ def _run_snapshot(
     hints = resume_command.hints(run, run_state, lost) if has_hints else []
     text = "\n".join([text, *told, *hints])
     workers = [{"worker": row.worker, "state": row.state, **row.record.line} for row in rows]
-    for row, worker in zip(rows, workers, strict=True):
+    for row, fields in zip(rows, workers, strict=True):
         if row.saved:
-            worker["step"] = row.saved
+            fields["step"] = row.saved
     data = {"run": run.name, "steps": run.planned_steps, "workers": workers}
     summary = Summary.of(*told, *notes).join(table.summary(rows))
     return Snapshot(
