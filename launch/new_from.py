@@ -167,7 +167,7 @@ def _larger_networks(model: Dcgan | Projected, size: int) -> Values:
         return {}
     values: Values = {"model.grown_from": [*model.grown_from, model.image_size]}
     if isinstance(model, Projected):
-        earlier: dict[str, int] = {"model.scales": model.scales, "model.min_width": model.min_width}
+        earlier = {"model.scales": model.scales, "model.min_width": model.min_width}
         for key, value in recipes.ONE_STAGE.get(size, {}).items():
-            values[key] = max(value, earlier.get(key, value))
+            values[key] = max(value, earlier.get(key, 0))
     return values

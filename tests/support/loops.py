@@ -62,6 +62,7 @@ class StandInPair:
     """A pair whose images have one shade, which identifies the moment of a picture."""
 
     device = torch.device("cpu")
+    sample_shape = (1, 2, 2)
 
     def __init__(self):
         self.shade = 0

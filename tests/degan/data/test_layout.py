@@ -126,7 +126,7 @@ def test_classes_with_the_same_sub_folders_are_told(tmp_path):
         "columns file_name and label, with a row for each sub-folder's path; if the outer folders are parts, name "
         "them, as in data.part_folders: {train: first, test: second}"
     )
-    make(root, "second/owl/1.png")
+    make(root, "second/owl/1.png", size=5)
     (text,) = found_in(root).warnings
     assert "data.part_folders" not in text and "data.label_file" in text
     assert found_in(root, label_column="folder").warnings == ()
@@ -269,7 +269,7 @@ def test_a_picture_under_a_wrong_suffix_is_read_by_its_content(tmp_path):
 
 def test_links_to_folders_and_files_are_followed(tmp_path):
     real = make(tmp_path / "real", "x/1.png", "x/2.png", "y/1.png", "y/2.png")
-    root = make(tmp_path / "data", "plain/1.png", "plain/2.png")
+    root = make(tmp_path / "data", "plain/1.png", "plain/2.png", size=5)
     (root / "direct").symlink_to(real / "x")
     (root / "inner").mkdir()
     (root / "inner" / "link").symlink_to(real / "y")
@@ -277,7 +277,8 @@ def test_links_to_folders_and_files_are_followed(tmp_path):
     found = found_in(root)
     assert found.classes == ("direct", "inner", "plain")
     assert [a + b for a, b in zip(found.train, found.test, strict=True)] == [2, 2, 3] and found.left_out == {}
-    assert len(found.warnings) == 1 and "1 images are there under two names" in found.warnings[0]
+    labels, names = found.warnings
+    assert "more than one label" in labels and "1 images are there under two names" in names
 
 
 def test_a_class_that_is_a_link_to_nothing_stops(tmp_path):
