@@ -136,6 +136,9 @@ def with_networks(options: Options, earlier: EarlierRun) -> Options:
         data = {"channels": 3} | data
     if earlier.settings.data.flip:
         data = {"flip": True} | data
+    if options.is_folder and earlier.settings.data.fit != "crop":
+        # The networks have learnt this geometry.
+        data = {"fit": earlier.settings.data.fit} | data
     options = msgspec.structs.replace(options, kind=kind, size=size, width=model.width, data=data)
 
     fixed |= _kept_networks(options, kind, earlier.settings, model)

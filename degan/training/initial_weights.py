@@ -87,7 +87,7 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
     notes = [f"; the file has no {network}, so it starts untrained" for network in new_networks]
     if new_tensors:
         notes.append(
-            "; these do not fit, as after a change of the model or the image size, and are reinitialised: "
+            "; these do not fit, as is normal after a model has grown or changed, and are reinitialised: "
             f"{short_list(new_tensors, 4)}"
         )
     return f"initial weights: {file}{class_note}{''.join(notes)}"

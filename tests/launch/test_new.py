@@ -405,6 +405,13 @@ def test_a_plan_from_a_run_keeps_its_flips(here, tmp_path, words, flips):
     assert main(["new", "--from", run, *words]) == 0 and degan.settings.load(FILE).data.flip == flips
 
 
+def test_a_plan_from_a_run_keeps_its_geometry_for_other_images(here, tmp_path):
+    run = earlier_run(tmp_path / "first", name="projected")
+    overrides = ["data.name=folder", "data.root=/data/first", "data.fit=pad"]
+    Path(run, FILE).write_text(degan.settings.dump(degan.settings.load(run, overrides)))
+    assert main(["new", "--from", run, "--root", "."]) == 0 and degan.settings.load(FILE).data.fit == "pad"
+
+
 @pytest.mark.parametrize(
     ("words", "source"),
     [
