@@ -78,7 +78,7 @@ An experiment is one YAML file. Its blocks are the sections of this page. Where 
 * A resumed run must keep the settings on which workers agree, and the batch size. You may raise `run.steps`,
   `run.minutes` and `run.epochs`, and rename
   a private run. See also [what you can change](resuming.md#what-you-can-change).
-  A worker that you resume without a launcher may also change `run.*`, `bus.*`, `mode.standby` and the
+  A worker that you resume without a launcher may also change `run.*`, `bus.*`, `mode.standby`, `data.flip` and the
   number of workers.
 """
 

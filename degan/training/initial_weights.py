@@ -28,7 +28,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.initial_weights import copy_in, frozen_files, has_checkpoint, locate
 from degan.storage.runs.snapshots import FOLDER as SNAPSHOTS
-from degan.training import class_digest, growth
+from degan.training import class_digest
 from degan.training.class_weights import class_axes, earlier_labels, remap_classes
 from degan.training.keep_local import local_tensors
 from degan.training.learner import GradientLearner
@@ -137,6 +137,8 @@ def _read_matching_classes(
         file = locate(file.parent.parent)
     saved = _with_own_gain(saved, learner, file)
     for network in learner.modules.keys() & {GENERATOR, AVERAGE}:
+        from degan.training import growth
+
         saved = growth.grown(saved, learner.modules[network], f"{network}.")
 
     old_names = named_classes.from_weights(file) or class_digest.recover(class_digest.from_weights(file), names)

@@ -111,10 +111,10 @@ class Session:
         self.publish("goodbye", round, {})
         missing = 0
         limit_s = self._options.finish_timeout_s
-        setting = "finish_timeout_s"
+        setting = term("finish_timeout_s")
         if is_bounded and is_result and self._options.stall_timeout_s > limit_s:
             limit_s = self._options.stall_timeout_s
-            setting = "stall_timeout_s"
+            setting = term("stall_timeout_s")
         progress = self._roster.any_progress if is_bounded else no_progress
         try:
             self._roster.until(
@@ -122,7 +122,7 @@ class Session:
             )
         except StalledError as error:
             missing = len(unfinished())
-            fix = f"if they are only slow, raise {term(setting)}"
+            fix = f"if they are only slow, raise {setting}"
             activity.current().warn_too_slow(f"{error}; exiting without their remaining messages; {fix}", self._log)
         self._sender.drain(self._options.finish_timeout_s, self._log)
         return missing

@@ -51,7 +51,8 @@ class Site:
     def train(self, steps=2, *words, **settings):
         self.file.write_text(degan.settings.dump(self.settings(**settings)))
         with in_peace():
-            given = ["--config", str(self.file), "--out", str(self.run), "--set", f"run.steps={steps}", *words]
+            file = [] if "--config" in words else ["--config", str(self.file)]
+            given = [*file, "--out", str(self.run), "--set", f"run.steps={steps}", *words]
             code = main(["0", *given, "--resume", "latest"])
         return code, self._capsys.readouterr().err
 
