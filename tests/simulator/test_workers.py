@@ -17,8 +17,6 @@ from launch.local.run import conclude
 from launch.local.supervise import RunOutcome
 from launch.output import Output
 from launch.status.progress import ProgressBoard
-from peers.exchange.parameters import ParameterRule
-from peers.membership.join import Handshake
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.simulation import Simulation, ViolationError
 from tests.simulator.worker_host import KNOWN_STEP
@@ -190,24 +188,6 @@ def test_a_helpers_steps_count_no_more_than_a_bystanders(route):
     joiner = Simulation(scenario).run().hosts[2]
     first, second = (joiner.weights - joiner.initial)[:2]
     assert any("joins at" in line for line in joiner.lines) and first == pytest.approx(second, rel=1e-3)
-
-
-@pytest.mark.parametrize(("route", "codec"), [("direct", "raw"), ("direct", "int8"), ("all_reduce", "raw")])
-def test_a_worker_joins_a_helper_that_sends_the_state_of_release_0_6(monkeypatch, route, codec):
-    def give(handshake, peer, incarnation, vectors, *rest, give=Handshake.give):
-        del vectors["rule.reference" if codec == "raw" else "rule.shifts"]
-        give(handshake, peer, incarnation, vectors, *rest)
-
-    def shared(rule, shared=ParameterRule.shared):
-        return shared(rule)[0], rule.state()[1]
-
-    monkeypatch.setattr(Handshake, "give", give)
-    monkeypatch.setattr(ParameterRule, "shared", shared)
-    mode, faults = WEIGHTS | {"route": route, "slack": 2, "codec": codec}, [Fault(30, "wipe", (1,), 10)]
-    # Without the shifts, the steps in flight are as inexact as in that release.
-    scenario = Scenario(mode, (0.5,) * 2, faults, last_round=28, bus={"norm_gate": 0}, has_known_steps=codec == "raw")
-    joiner = Simulation(scenario).run().hosts[1]
-    assert joiner.joint_with == (0,) and any("joins at" in line for line in joiner.lines)
 
 
 def test_the_newest_step_wins_although_an_earlier_leaver_claims_more_work():

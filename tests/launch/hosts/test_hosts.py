@@ -23,6 +23,7 @@ from launch.hosts.listing import parse_hosts
 from launch.hosts.ssh import ConnectionLostError, Host
 from launch.output import Output
 from tests.degan.reports.reading import text_of as report_of
+from tests.support.options import with_defaults
 from tests.support.sshds import CAN_SERVE, Sshds, left_in
 from tests.support.wheels import CHECKOUT_PATH
 from tests.support.workers import DEADLINE_S, wait_for
@@ -221,7 +222,7 @@ class Launch:
         first = "host0 address=127.0.0.1\n"
         (folder / "hosts").write_text(hosts or f"{first}host1 address=127.0.0.2\n{first}")
         command = [sys.executable, "-m", "launch", "hosts", file, "--hosts", str(folder / "hosts"), "--out", "run"]
-        command += ["--python", sys.executable, "--ssh", f"ssh -F {sshds.config}", *words]
+        command += with_defaults(["--python", sys.executable, "--ssh", f"ssh -F {sshds.config}"], words)
         environment = os.environ | {"PYTHONPATH": CHECKOUT_PATH, "OMP_NUM_THREADS": "1"}
         self.process = subprocess.Popen(
             command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

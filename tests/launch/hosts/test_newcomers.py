@@ -30,6 +30,7 @@ from tests.launch.hosts.test_hosts_run import Launch, needs_tls
 from tests.launch.hosts.test_secure import is_refused, urls_of
 from tests.peers.test_newcomers import Run
 from tests.support.fleets import in_threads
+from tests.support.options import with_defaults
 from tests.support.secured import server, servers
 from tests.support.servers import free_port
 from tests.support.tiers import at_release
@@ -157,6 +158,8 @@ def states_in_status(target, capsys):
 def test_a_secured_run_outlives_its_first_hosts(tmp_path, capsys):
     made = secure(tmp_path, 2)
     join = [word.replace("=newcomer", f"={made}/newcomer") for word in join_words(capsys.readouterr().out)]
+    # Each worker here gets the file by its full path.
+    del join[join.index("--config") : join.index("--config") + 2]
     workers = []
 
     def start(*words):
@@ -186,7 +189,7 @@ def test_a_secured_run_outlives_its_first_hosts(tmp_path, capsys):
 
         guest.until("moving to that of worker 2")
         wait_for(lambda: guest.text.count("joins at") > 1 or not guest.is_alive, "the guest's return")
-        last = start(*join, "--join", own)
+        last = start(*with_defaults(join, ["--join", own]))
         for one in (host, guest):
             one.until("worker 4 takes part")
         last.until("joins at")

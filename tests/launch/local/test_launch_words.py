@@ -179,7 +179,7 @@ class Started:
         prepare = Fleet(self.plan, self.folder).prepare
         self.fleet = SimpleNamespace(prepare=prepare, start=lambda: self.order.append("workers start"), adopted=[])
         self.log = SimpleNamespace(log=self.order.append, note=self._note, log_to=lambda path: None)
-        self.log.record = lambda event: None
+        self.log.record = self.log.record_resume = lambda *_: None
         self.log.write = lambda kind, text: self.order.append(text)
 
     def _start_servers(self, folder, count, base, interrupts) -> list[str]:

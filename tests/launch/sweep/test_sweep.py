@@ -66,11 +66,14 @@ def test_a_wrong_grid_is_one_line(texts, line):
 # The words of `degan local`: a run that copies a folder, and fails or waits where its settings say so.
 STAND_IN = """
 import pathlib, shutil, sys, time
+import degan.settings
 words = sys.argv[1:]
 out, settings = pathlib.Path(words[words.index("--out") + 1]), " ".join(words)
 with open(out.parent / "begun", "a") as file:
     file.write(out.name + (" again" if "--resume" in words else "") + chr(10))
 shutil.copytree(SOURCE, out, dirs_exist_ok=True)
+overrides = [value for option, value in zip(words, words[1:]) if option == "--set"]
+(out / "experiment.yaml").write_text(degan.settings.dump(degan.settings.load(words[1], overrides)))
 if "seed=2" in settings:
     sys.exit("error: no room left")
 while "seed=3" in settings and not (out.parent / "go").exists():
