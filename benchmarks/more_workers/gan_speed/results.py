@@ -10,7 +10,7 @@ from benchmarks.support.table import markdown
 from degan.planning.length import START_S
 
 FILE = Path(__file__).parents[1] / "results" / "gan-speed.jsonl"
-# The workers of a run also agree on its last step. They wait at most so long for that (docs/results.md).
+# The workers of a run also agree on its last step. They wait at most so long for that.
 POLLS_S = 2.0
 # Whether a higher value is better.
 SIGNS = {"fd": -1, "recall": 1}
