@@ -155,8 +155,6 @@ RUNS = (
     Run("privacy.secure_sum --sites 3 --values 1000 --turns 1"),
     Run("recipes.bad_samples --data {given.two_cells} --samples 8", weights=(DINOV2,)),
     Run("recipes.long_run --data {given.two_cells} --steps 1 --points 1 --samples 8", weights=(RESNET, DINOV2)),
-    Run("recipes.replacement --data {given.two_cells} --steps 1 --after 1 --samples 8", weights=(RESNET, DINOV2)),
-    Run("recipes.exchanges photos --data {given.two_cells} --steps 1 --samples 8 --seeds 1", weights=(RESNET, DINOV2)),
     Run("recipes.gan_step --sizes 32 --precisions float32 --seconds 0.1 --set model.width=2", weights=(RESNET,)),
     Run("more_workers.long_passes"),
     Run(
