@@ -152,7 +152,9 @@ def start(
 
     def start_host(host: Host) -> None:
         place = by_target[host.target]
-        security = replace(settings.security, folder=secrets_in(place.folder) if layers.has_key else None)
+        # The launcher has its own secrets, and does not copy the file of a run by hand.
+        secrets = secrets_in(place.folder) if layers.has_key else None
+        security = replace(settings.security, folder=secrets, secret=None)
         text = degan.settings.dump(replace(stored, bus=settings.bus, security=security))
         place.ask("write_run", settings=text, code=plan.code_files)
         start_workers(plan, place)

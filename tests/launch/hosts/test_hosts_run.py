@@ -51,6 +51,7 @@ def work(number, config, out):
     settings = degan.settings.load(config)
     secrets = read_secrets(settings.security.folder, int(number))
     seen = {"peers": settings.peers, "key": secrets.run_key and secrets.run_key.hex(), "password": secrets.password}
+    seen["secret"] = settings.security.secret
     seen["modules"] = sorted(map(str, pathlib.Path().rglob("*.py")))
     (pathlib.Path.home() / f"seen{number}").write_text(json.dumps(seen))
     signal.signal(signal.SIGUSR2, lambda *_: None)
@@ -233,3 +234,8 @@ def test_nobody_waits_for_a_silent_host_after_ctrl_c(launch):
     launch.ssh("#!/bin/sh\nkill -INT $PPID; exec sleep 60")
     assert launch.run("end") == (130, "Ctrl-C; no worker was started\n")
     assert not (launch.folder / "run").exists()
+
+
+def test_workers_do_not_look_for_the_secret_of_a_run_by_hand(launch):
+    code, text = launch.run("finish", "smoke", "--encryption", "off", "--set", "security.secret=experiment.secret")
+    assert code == 0 and launch.seen(0)["secret"] is None, text
