@@ -2,8 +2,8 @@
 
 The network is the port of TensorFlow's 2015 model, with which published Frechet distances are measured. Images are
 resized as in TensorFlow, and their pixels are rounded to bytes. The file is pt_inception-2015-12-05-6726825d.pth of
-pytorch-fid, or weights-inception-2015-12-05-6726825d.pth of torch-fidelity, which have the same weights. It is read
-without unpickling objects.
+pytorch-fid, or weights-inception-2015-12-05-6726825d.pth of torch-fidelity, which are the same file. Any other file is
+read without unpickling objects.
 """
 
 import io
@@ -20,6 +20,8 @@ from degan.utils.installing import install_command
 from degan.utils.paths import expand
 
 FEATURES = "2048"
+# By the convention of `torch.hub`, the published names end with the first eight digits.
+PUBLISHED_SHA256 = "6726825d0af5f729cebd5821db510b11b1cfad8faad88a03f1befd49fb9129b2"
 _EXPECTED_FORMAT = "expected pytorch-fid's or torch-fidelity's Inception weights of 2015-12-05, .pth or .safetensors"
 
 
@@ -39,7 +41,7 @@ class InceptionFeatures:
 
     def __init__(self, path: str | Path, device: str | torch.device = "cpu") -> None:
         path = expand(path, "--inception")
-        state = read_state_dict(path, _EXPECTED_FORMAT)
+        state = read_state_dict(path, _EXPECTED_FORMAT, PUBLISHED_SHA256)
         try:
             from torch_fidelity.feature_extractor_inceptionv3 import FeatureExtractorInceptionV3
         except ImportError:

@@ -1,5 +1,6 @@
 """Inception features against torch-fidelity's own command, wrong files, and the evaluator's metrics with them."""
 
+import hashlib
 import json
 import sys
 import warnings
@@ -101,6 +102,27 @@ def test_a_wrong_weights_file_is_one_clear_line(inception, weights, tmp_path):
     assert "size mismatch for fc.weight" in words("ten.pth")
     torch.save({**weights, "extra": torch.zeros(2)}, tmp_path / "extra.pth")
     assert 'Unexpected key(s) in state_dict: "extra"' in words("extra.pth")
+
+
+@pytest.mark.slow
+def test_the_published_file_loads_in_its_old_format(inception, weights, tmp_path, monkeypatch):
+    file = tmp_path / "published.pth"
+    torch.save(weights, file, _use_new_zipfile_serialization=False)
+    digest = hashlib.sha256(file.read_bytes()).hexdigest()
+    monkeypatch.setattr(inception, "PUBLISHED_SHA256", digest)
+    assert inception.InceptionFeatures(file).sha256 == digest
+
+
+def test_another_file_with_the_published_name_runs_no_code(inception, tmp_path):
+    class Bomb:
+        def __reduce__(self):
+            return (tmp_path / "unpickled").mkdir, ()
+
+    file = tmp_path / f"weights-inception-2015-12-05-{inception.PUBLISHED_SHA256[:8]}.pth"
+    torch.save(Bomb(), file, _use_new_zipfile_serialization=False)
+    with pytest.raises(WeightsError, match=file.name):
+        inception.InceptionFeatures(file)
+    assert not (tmp_path / "unpickled").exists()
 
 
 # --- in the evaluator ---------------------------------------------------------------------------
