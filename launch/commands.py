@@ -74,7 +74,7 @@ SECTIONS = {
         "predict": Command("degan.cli.predict", "apply a trained model to new images or other data"),
         "generate": Command("degan.cli.generate", "generate samples from a trained generator"),
         "project": Command("degan.cli.projecting", "find the latents of real images in a trained generator"),
-        "export": Command("degan.cli.export", "export a trained network as ONNX, TorchScript or safetensors"),
+        "export": Command("degan.cli.export", "export a trained network as ONNX, .pt2 or safetensors"),
         "evaluate": Command("degan.cli.evaluate", "evaluate a run's checkpoints"),
         "report": Command("degan.cli.report", "write the report of a run, or of a study"),
         "compare": Command("degan.cli.compare", "compare runs: one page, Markdown or JSON", options.compare),

@@ -44,7 +44,7 @@ MODULES = ("pickle", "cPickle", "marshal", "shelve", "dill", "cloudpickle", "job
 CALLS = (
     *("eval", "exec", "compile", "__import__", "os.system", "os.popen", "torch.hub.load", "torch.jit.load"),
     *("yaml.load", "yaml.load_all", "yaml.full_load", "yaml.full_load_all", "yaml.unsafe_load", "yaml.unsafe_load_all"),
-    *("subprocess.getoutput", "subprocess.getstatusoutput"),
+    *("subprocess.getoutput", "subprocess.getstatusoutput", "torch.export.load"),
 )
 # These names hide the call, which has to be visible with its arguments.
 BY_NAME_ONLY = tuple(call.rpartition(".")[::2] for call in (*CALLS, "torch.load") if "." in call)
@@ -82,6 +82,9 @@ def test_nothing_is_unpickled_evaluated_or_loaded_unsafely():
     saves = "degan/features/script/files/model_saves.py"
     lines = [line.strip() for line in (ROOT / saves).read_text(encoding="utf-8").splitlines() if "pickle" in line]
     assert lines == ["import pickle", '(pickle, "dump", ("obj", "file")),'] and found.pop(saves) == ["pickle"]
+    # The first loads only the bytes that it has just made; the second trusts only a known digest.
+    assert found.pop("degan/trained/exported_program.py") == ["torch.export.load"]
+    assert found.pop("degan/models/state_dict_file.py") == ["torch.load"]
     assert {name: calls for name, calls in found.items() if calls} == {}
 
 
@@ -172,6 +175,9 @@ def test_only_one_module_copies_without_waiting_or_converts_while_it_copies():
     """On MPS the first gives garbage and the second zeros."""
     found = {path.relative_to(ROOT).as_posix(): unsafe_copies(path.read_text("utf-8")) for path in DEVICE_FILES}
     assert found.pop(TRANSFERS)
+    # The first loads only the bytes that it has just made; the second trusts only a known digest.
+    assert found.pop("degan/trained/exported_program.py") == ["torch.export.load"]
+    assert found.pop("degan/models/state_dict_file.py") == ["torch.load"]
     assert {name: calls for name, calls in found.items() if calls} == {}
 
 

@@ -3,7 +3,7 @@
 | FILE ends with | what | needs |
 | --- | --- | --- |
 | `.onnx` | ONNX, with a dynamic batch size | `pip install onnx onnxscript onnxruntime` |
-| `.pt` | TorchScript | PyTorch before 2.16; else use ONNX |
+| `.pt2` | a program of `torch.export`, with a dynamic batch size | - |
 | `.safetensors` | the tensors alone, by their names in the network | - |
 
 The file is reloaded, and gets its final name only if its outputs match the network's.
@@ -20,7 +20,7 @@ from degan.storage.runs import model_names
 from degan.utils import console
 from degan.utils.atomic import write_atomically
 
-KINDS = (".onnx", ".pt", ".safetensors")
+KINDS = (".onnx", ".pt2", ".safetensors")
 
 
 def _parser() -> console.Parser:
@@ -42,6 +42,11 @@ def _parser() -> console.Parser:
 @console.command("degan export")
 def main(argv: list[str]) -> int:
     arguments = _parser().parse_args(argv)
+    if arguments.out.suffix == ".pt":
+        raise UsageError(
+            f"--out {arguments.out}: degan writes no TorchScript; use --out {arguments.out.with_suffix('.pt2')}, and "
+            "load that with torch.export.load(FILE).module()"
+        )
     if arguments.out.suffix not in KINDS:
         raise UsageError(f"--out {arguments.out}: expected a file that ends with {', '.join(KINDS)}")
     # Torch takes seconds to load; a mistyped suffix is reported before that.
@@ -71,7 +76,7 @@ def main(argv: list[str]) -> int:
     if description.kind == "model" and difference is not None:
         message += f", with the inputs {', '.join(one.name for one in description.inputs)}"
     print(message if difference is None else f"{message}; its outputs match to within {difference:.1g}")
-    _write_card(arguments, lambda: model_card.text(saved, description, arguments.run))
+    _write_card(arguments, lambda: model_card.text(saved, description, arguments.run, arguments.out.suffix))
     return 0
 
 

@@ -68,18 +68,23 @@ _LIMITATIONS = (
 )
 
 
-def text(saved: Saved, described: Description, run: Path) -> str:
-    """Render the card as Markdown; `run` is the run folder, or the export that is being converted."""
+def text(saved: Saved, described: Description, run: Path, suffix: str) -> str:
+    """Render the card as Markdown.
+
+    Args:
+        run: the run folder, or the export that is being converted.
+        suffix: that of the exported file.
+    """
     title = "Custom model" if described.kind == "model" else described.kind.capitalize()
+    use = list(_usage_section(described))
+    if suffix == ".pt2":
+        use += _program_usage(described)
     training = _training_section(saved.settings, described.training, run, saved.chosen)
     # The settings in an export have one worker; its description has the number of sites.
     unit = described.training.unit or "unknown"
     if (dp_guarantee := cards.Guarantee.of(saved.settings, unit, described.training.workers)) is not None:
         promised = [*training, *dp_guarantee.model_paragraphs(is_inherited=False)]
-        return _join_sections(
-            title, _usage_section(described), promised, ["None, because metrics of real data would have no noise."]
-        )
-    use = list(_usage_section(described))
+        return _join_sections(title, use, promised, ["None, because metrics of real data would have no noise."])
     if any(isinstance(layer, Standardise) for layer in saved.network.modules()):
         use.append("The model standardises its inputs itself (`degan.Standardise`); do not standardise them again.")
     inherited = cards.inherited_guarantee(run, saved.settings, saved.settings.data, saved.data_digest, _warn)
@@ -164,6 +169,12 @@ def _usage_section(described: Description) -> Iterator[str]:
     elif described.kind == "classifier":
         yield f"The run does not record the names of its {described.classes:,} classes."
     yield "The file's metadata `degan` has all of this as JSON."
+
+
+def _program_usage(described: Description) -> Iterator[str]:
+    names = ", ".join(one.name for one in described.inputs)
+    yield f"PyTorch runs it without degan, for any batch size n: `torch.export.load(FILE).module()({names})`."
+    yield "**`torch.export.load` can run any code**, so use it only if you trust the file. degan runs no code from it."
 
 
 def _generator_usage(described: Description) -> Iterator[str]:

@@ -38,7 +38,7 @@ class ClassMixture(nn.Module):
             labels = cyclic_labels(len(latents), self.classes, latents.device)
         chosen = self.choose(latents, labels)
 
-        if torch.jit.is_tracing() or torch.compiler.is_compiling():  # type: ignore[attr-defined, no-untyped-call]
+        if torch.compiler.is_compiling():
             # An exported graph has no shapes that depend on values, so every member generates every sample.
             samples = torch.stack([call_with_labels(member, latents, labels) for member in self.members], dim=1)
             return samples[torch.arange(latents.shape[0]), chosen]

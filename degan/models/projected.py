@@ -233,7 +233,7 @@ class TwoStageGenerator(Generator):
             labels = cyclic_labels(len(latents), self.classes, latents.device)
         if not upsamples:
             return super().forward(latents, labels)
-        if torch.jit.is_tracing() or torch.compiler.is_compiling():  # type: ignore[attr-defined, no-untyped-call]
+        if torch.compiler.is_compiling():
             # An exported graph takes any batch size, so it cannot loop over chunks.
             return self._both_stages(latents, labels)
         return run_in_batches(self._both_stages, latents, labels, self._at_once)

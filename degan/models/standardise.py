@@ -64,8 +64,7 @@ class Standardise(nn.Module):
                     "degan.train and --code, and not for a GAN or your own loop; there, scale by constants"
                 )
             self._is_checked = True
-        if not torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
-            self._check(inputs)
+        self._check(inputs)
         shape = [1] * inputs.dim()
         shape[self.dim] = self.features
         return (inputs - self.mean.view(shape)) / self.deviation.view(shape)

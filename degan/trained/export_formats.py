@@ -1,17 +1,14 @@
-"""Writes a network for other programs: ONNX, TorchScript, or its tensors alone.
+"""Writes a network for other programs: ONNX, a program of `torch.export`, or its tensors alone.
 
 The file gets its final name only after its outputs have been compared with the network's.
 
-Each format holds the metadata as named strings: safetensors in its header, ONNX in `metadata_props`, and TorchScript as
+Each format holds the metadata as named strings: safetensors in its header, ONNX in `metadata_props`, and `.pt2` as
 extra files. `degan.storage.artifacts.model_file` reads them.
 """
 
 import copy
-import io
-import json
 import sys
 import warnings
-import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -20,8 +17,7 @@ from safetensors.torch import load, save
 from torch import nn
 
 from degan.errors import UsageError
-from degan.storage.artifacts import model_file
-from degan.trained.as_called import TracedCall
+from degan.trained import exported_program
 from degan.utils.atomic import write_atomically
 from degan.utils.installing import install_command
 from degan.utils.signatures import make_inspectable, signature_of
@@ -83,12 +79,10 @@ def _as_bytes(network: nn.Module, metadata: Metadata) -> bytes:
 
 def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, metadata: Metadata) -> torch.Tensor:
     """Write the network to `file` in the format of `out`, and return the file's outputs. Raises UsageError, OSError."""
-    writer = {".onnx": _write_onnx, ".pt": _write_torchscript, ".safetensors": _write_safetensors}[out.suffix]
+    writer = {".onnx": _write_onnx, ".pt2": exported_program.write, ".safetensors": _write_safetensors}[out.suffix]
     for module in network.modules():
-        # The exporters read the signature of `forward`, and TorchScript also the annotations of each class.
+        # The exporters read the signature of `forward`.
         make_inspectable(module.forward)
-        for owner in type(module).__mro__:
-            make_inspectable(owner)
     try:
         # The tracers emit deprecation warnings, on which the user cannot act.
         with warnings.catch_warnings():
@@ -99,10 +93,7 @@ def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, me
     except Exception as error:
         first_line, _, _ = str(error).strip().partition("\n")
         reason = f"{type(error).__name__}: {first_line}"
-        alternative = str(out.with_suffix(".safetensors" if out.suffix == ".onnx" else ".onnx"))
-        if out.suffix == ".pt" and not hasattr(torch.jit, "trace"):
-            reason = f"PyTorch {torch.__version__} no longer writes TorchScript"
-            alternative += f" or {out.with_suffix('.safetensors')}, or run {install_command('torch<2.16')}"
+        alternative = out.with_suffix(".onnx" if out.suffix == ".safetensors" else ".safetensors")
         raise UsageError(f"cannot write this network as {out.suffix} ({reason}); use --out {alternative}") from None
 
 
@@ -140,31 +131,12 @@ def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: M
         verbose=False,
     )
     assert program is not None, "the exporter of dynamo returns its program"
+    for graph in (program.model.graph, *program.model.functions.values()):
+        for node in graph.all_nodes():
+            # The exporter's notes have the paths of the source files.
+            node.metadata_props.clear()
     program.model.metadata_props.update(metadata)
     program.save(file, external_data=False)
-
-
-def _write_torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
-    traced = torch.jit.trace(network, tuple(inputs.values()))  # type: ignore[attr-defined, unused-ignore]
-    # Use the custom model's tensor names, without the wrapper's prefix.
-    tensors = (network.network if isinstance(network, TracedCall) else network).state_dict()
-    index = model_file.tensor_index(tensors)
-    extras: dict[str, str | bytes] = {**metadata, model_file.TENSORS: json.dumps(index)}
-
-    def saved() -> io.BytesIO:
-        # torch's file writer gives no reason when a write fails.
-        content = io.BytesIO()
-        torch.jit.save(traced, content, _extra_files=extras)  # type: ignore[attr-defined, unused-ignore]
-        return content
-
-    content = saved()
-    with zipfile.ZipFile(content) as archive:
-        present = model_file.entries_by_digest(archive)
-    # A view, or a tensor that the trace does not use, has no separate entry in the archive.
-    missing = {digest: name for name, (digest, _, _) in index.items() if digest not in present}
-    extras |= {f"tensor-{digest}": model_file.bytes_of(tensors[name]) for digest, name in missing.items()}
-    file.write_bytes((saved() if missing else content).getvalue())
-    return torch.as_tensor(traced(*inputs.values()))
 
 
 def _write_safetensors(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:

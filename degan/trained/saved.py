@@ -104,7 +104,7 @@ class Saved:
         """Read a model of a worker.
 
         Args:
-            run: the run folder, or a .safetensors or .pt file written by `degan export`.
+            run: the run folder, or a file of `degan export` other than ONNX.
             worker: None for the lowest-numbered worker with the newest model or, for a mixture, the best cell.
             model: None for the newest intact checkpoint.
             step: in place of `model`, the step of a checkpoint or a snapshot.

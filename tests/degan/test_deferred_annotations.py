@@ -16,7 +16,6 @@ from degan.cli import export
 from degan.features.script import declared_rates, score_statistics
 from degan.trained import export_formats
 from tests.support import tasks
-from tests.support.torchscript import EXPORTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -174,7 +173,7 @@ def test_a_script_has_its_scheduler_and_metrics_inspected():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", EXPORTS)
+@pytest.mark.parametrize("ending", export.KINDS)
 def test_a_network_with_a_decorator_is_written(tmp_path, ending):
     export_formats.write(Decorated(), {"inputs": torch.rand(5, 4)}, tmp_path / f"model{ending}", {})
 

@@ -19,7 +19,6 @@ from degan.storage.runs.lines import read_object
 from tests.support.blocks import tiny_blocks
 from tests.support.pictures import make
 from tests.support.pretrained import RANDOM, random_resnet
-from tests.support.torchscript import TRACED
 
 CLASSIFIER = {"name": "pretrained", "features": RANDOM, "image_size": 16}
 
@@ -71,7 +70,7 @@ def test_a_run_gives_the_pooled_classifier_and_computes_each_feature_once(images
         found = run.network(worker)(new).detach().double().log_softmax(dim=1)
         torch.testing.assert_close(found[:, :3], expected, rtol=1e-2, atol=1e-2)
         assert found[:, 3].max() < -50, "no site has this class"
-    assert export.main([str(run.folder), "--out", str(tmp_path / f"model{TRACED}")]) == 0
+    assert export.main([str(run.folder), "--out", str(tmp_path / "model.pt2")]) == 0
 
 
 @pytest.mark.release

@@ -1,7 +1,6 @@
 """Runs of a custom task: in each kind of mode, resumed, and in all that reads a run."""
 
 import json
-import warnings
 
 import pytest
 import torch
@@ -18,7 +17,6 @@ from degan.storage.runs.values import Comparison
 from tests.support import plain_loop, tasks
 from tests.support.pacing import keep_in_step
 from tests.support.tiers import at_release
-from tests.support.torchscript import HAS_TORCHSCRIPT, TRACED
 
 NAME = "<b>off by</b> [red]"
 RUN = {"steps": 12, "evaluate_every": 4, "snapshot_every": 4, "log_every": 2}
@@ -133,12 +131,10 @@ def test_load_evaluate_and_export(run, tmp_path, capsys):
     first = json.loads(capsys.readouterr().out.splitlines()[0])
     assert first["metric"] == "mae" and first["value"] == pytest.approx((outputs - targets).abs().mean().item())
 
-    for name in ("a.safetensors", f"a{TRACED}"):
+    for name in ("a.safetensors", "a.pt2"):
         assert export.main([str(run.folder), "--code", str(code), "--out", str(tmp_path / name)]) == 0
     torch.testing.assert_close(load_file(tmp_path / "a.safetensors"), dict(run.network().state_dict()))
-    with warnings.catch_warnings(action="ignore"):
-        load = torch.jit.load if HAS_TORCHSCRIPT else degan.load
-        torch.testing.assert_close(load(tmp_path / f"a{TRACED}")(inputs), outputs)
+    torch.testing.assert_close(torch.export.load(tmp_path / "a.pt2").module()(inputs), outputs)
 
 
 @pytest.mark.parametrize(

@@ -99,7 +99,7 @@ MUTANTS = (
     Mutant(
         "an exporter evaluates annotations",
         "degan/trained/export_formats.py",
-        "make_inspectable(owner)",
+        "make_inspectable(module.forward)",
         "pass",
         "tests/degan/test_deferred_annotations.py::test_a_network_with_a_decorator_is_written",
     ),

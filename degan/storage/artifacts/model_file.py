@@ -1,7 +1,8 @@
 """Reads a file that `degan export` has written. Nothing in the file is unpickled or run as Python.
 
-TorchScript is a pickled program, so degan never loads it. It reads the description and the raw tensors from the
-archive, and builds the network itself, as it does for safetensors. An ONNX graph runs in ONNX Runtime.
+Loading a PyTorch program (`.pt2`, or TorchScript's `.pt`) can run any code, so degan never loads one. It reads the
+description and the raw tensors from the archive, and builds the network itself, as it does for safetensors. An ONNX
+graph runs in ONNX Runtime.
 """
 
 import hashlib
@@ -21,8 +22,9 @@ from degan.storage.artifacts import description
 from degan.storage.artifacts.description import Description
 from degan.utils.installing import install_command
 
-ONNX, TORCHSCRIPT, SAFETENSORS = KINDS = (".onnx", ".pt", ".safetensors")
-# The TorchScript extra file that maps each tensor's name to the digest of its bytes, its dtype and its shape.
+ONNX, SAFETENSORS = ".onnx", ".safetensors"
+KINDS = (ONNX, ".pt2", ".pt", SAFETENSORS)
+# A program's extra file that maps each tensor's name to the digest of its bytes, its dtype and its shape.
 TENSORS = "tensors"
 _DTYPES = {str(one).removeprefix("torch."): one for one in vars(torch).values() if isinstance(one, torch.dtype)}
 
@@ -44,7 +46,7 @@ def read(file: Path) -> tuple[Description, State]:
     if suffix == ONNX:
         raise UsageError(f"{file}: an ONNX file can only predict; name the run, or export it as .safetensors")
     try:
-        return _read_safetensors(file) if suffix == SAFETENSORS else _read_torchscript(file)
+        return _read_safetensors(file) if suffix == SAFETENSORS else _read_program(file)
     except UsageError:
         raise
     except Exception as error:  # The readers raise many exception types.
@@ -72,7 +74,7 @@ def _read_safetensors(file: Path) -> tuple[Description, State]:
         return described, {name: stored.get_tensor(name).clone() for name in stored.keys()}  # noqa: SIM118
 
 
-# --- TorchScript ------------------------------------------------------------------------------------
+# --- PyTorch programs -------------------------------------------------------------------------------
 
 
 def bytes_of(tensor: torch.Tensor) -> bytes:
@@ -100,7 +102,7 @@ def entries_by_digest(archive: zipfile.ZipFile) -> dict[str, str]:
     return entries
 
 
-def _read_torchscript(file: Path) -> tuple[Description, State]:
+def _read_program(file: Path) -> tuple[Description, State]:
     if not zipfile.is_zipfile(file):
         # Raises PermissionError for an unreadable file.
         file.open("rb").close()

@@ -97,7 +97,7 @@ def run_generator(network: torch.nn.Module, latents: torch.Tensor, labels: torch
 
 
 def load_export(file: Path) -> tuple[Description, torch.nn.Module]:
-    """Rebuild the network of a .safetensors or .pt export, like `rebuild`. Raises UsageError if it cannot be built."""
+    """Rebuild the network of an export other than ONNX, like `rebuild`. Raises UsageError if it cannot be built."""
     described, tensors = model_file.read(file)
     settings = described.experiment()
     stream = "student" if described.training.model == "student" else "weights"

@@ -15,7 +15,6 @@ from degan import __main__
 from degan.cli import evaluate, export, generate, report
 from degan.metrics import feature_classifier
 from degan.storage.artifacts.checkpoints import Checkpoints
-from tests.support.torchscript import needs_torchscript
 from tests.support.workers import Worker, experiment
 
 pytestmark = pytest.mark.slow
@@ -166,7 +165,7 @@ def quick_classifier(monkeypatch):
     monkeypatch.setattr(feature_classifier, "load_or_train", untrained)
 
 
-@pytest.mark.parametrize("ending", ["onnx", pytest.param("pt", marks=needs_torchscript), "safetensors"])
+@pytest.mark.parametrize("ending", ["onnx", "pt2", "safetensors"])
 def test_export_and_compare(run, call, tmp_path, ending):
     code, out, _ = call(export, run, "--out", tmp_path / f"g.{ending}")
     assert code == 0 and "its outputs match to within" in out and (tmp_path / f"g.{ending}").stat().st_size > 1000
@@ -174,7 +173,7 @@ def test_export_and_compare(run, call, tmp_path, ending):
 
 def test_export_refuses_in_one_line(run, call, tmp_path):
     code, _, error = call(export, run, "--out", tmp_path / "g.h5")
-    assert code == 2 and "--out" in error and ".onnx, .pt, .safetensors" in error
+    assert code == 2 and "--out" in error and ".onnx, .pt2, .safetensors" in error
 
 
 def test_evaluate_as_json(run, call, quick_classifier):

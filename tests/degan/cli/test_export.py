@@ -19,7 +19,6 @@ from degan.trained import export_formats
 from degan.trained.saved import Saved
 from tests.golden.__main__ import FOLDERS
 from tests.golden.runs import live
-from tests.support.torchscript import EXPORTS
 
 
 def refused(capsys, out) -> str:
@@ -29,21 +28,9 @@ def refused(capsys, out) -> str:
     return said
 
 
-def test_a_network_that_torchscript_cannot_hold_goes_to_onnx(monkeypatch, capsys, tmp_path):
-    def fail(*arguments):
-        raise RuntimeError("no such graph\nand a long story")
-
-    monkeypatch.setattr(torch.jit, "trace", fail, raising=False)
-    out = tmp_path / "generator.pt"
-    assert f"(RuntimeError: no such graph); use --out {tmp_path / 'generator.onnx'}\n" in refused(capsys, out)
+def test_torchscript_is_refused_with_its_replacement(capsys, tmp_path):
+    assert f"--out {tmp_path / 'generator.pt2'}" in refused(capsys, tmp_path / "generator.pt")
     assert list(tmp_path.iterdir()) == []
-
-
-def test_a_torch_without_torchscript_is_named(monkeypatch, capsys, tmp_path):
-    monkeypatch.delattr(torch.jit, "trace", raising=False)
-    said = refused(capsys, tmp_path / "generator.pt")
-    assert torch.__version__ in said and "generator.onnx" in said and "generator.safetensors" in said
-    assert said.endswith("pip install 'torch<2.16'\n")
 
 
 @pytest.mark.parametrize(("version", "is_too_new"), [((3, 14), False), ((3, 15), True)])
@@ -121,7 +108,7 @@ def metadata_of(file) -> dict[str, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", EXPORTS)
+@pytest.mark.parametrize("ending", export.KINDS)
 def test_an_export_names_its_classes_and_its_input(named, tmp_path, ending):
     if ending == ".onnx":
         pytest.importorskip("onnxruntime")

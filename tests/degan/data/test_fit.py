@@ -20,7 +20,6 @@ from degan.settings.schema.data import Data
 from degan.trained.saved import Saved
 from tests.golden.runs import live
 from tests.support.pictures import everything, folder_of, found_in, make, save, save_dicom
-from tests.support.torchscript import needs_torchscript
 
 COUNT = 12
 # Wide images whose left quarter is darker than the rest.
@@ -142,7 +141,7 @@ def test_stretched_data_is_generated_in_its_first_proportions(run, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("suffix", [".safetensors", pytest.param(".pt", marks=needs_torchscript), ".onnx"])
+@pytest.mark.parametrize("suffix", [".safetensors", ".pt2", ".onnx"])
 def test_an_export_keeps_the_proportions(run, suffix, tmp_path):
     file = tmp_path / f"model{suffix}"
     assert export.main([str(run), "--out", str(file)]) == 0

@@ -19,7 +19,6 @@ from degan.errors import UsageError
 from degan.settings.schema.data import Data
 from degan.trained.saved import Saved
 from tests.support import tasks
-from tests.support.torchscript import TRACED
 
 INPUTS = torch.randn(100, 4, generator=torch.Generator().manual_seed(0))
 LABELS = torch.arange(100) % 2
@@ -160,7 +159,7 @@ def test_tokens_reach_an_embedding_as_integers(tmp_path):
     run = degan.train(settings, classifier=classifier, data=(tokens, tokens[:, -1]), out=tmp_path, processes=False)
     assert torch.equal(run.network()(tokens).argmax(dim=1), tokens[:, -1])
     assert [line["value"] for line in run.metrics() if line["metric"] == "accuracy"][-1] == 1
-    assert export.main([str(tmp_path), "--out", str(tmp_path / f"model{TRACED}")]) == 0
+    assert export.main([str(tmp_path), "--out", str(tmp_path / "model.pt2")]) == 0
     with pytest.raises(UsageError, match="int64"):
         run.network()(tokens / 2)
 

@@ -31,7 +31,6 @@ from launch.__main__ import main as launch
 from tests.degan.features.arena.test_world import assert_equal_bits, simulated
 from tests.golden.runs import live
 from tests.support.tiers import at_release
-from tests.support.torchscript import TRACED
 
 GROUPS = [[0, 1, 2, 3], [4, 5, 6], [7, 8, 9]]
 RECIPE = {
@@ -280,7 +279,7 @@ def test_the_mixture_is_the_runs_generator_and_exports(tmp_path):
         alone.enter(worker)
         labels = torch.tensor(group * 2)[:6]
         assert torch.allclose(Saved.load(run, 2).generate(latents, labels), alone.learner.sample(latents, labels))
-    for ending in sorted({".onnx", TRACED, ".safetensors"}):
+    for ending in export.KINDS:
         assert export.main([str(run), "--out", str(tmp_path / f"mixture{ending}")]) == 0
 
 

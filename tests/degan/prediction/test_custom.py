@@ -12,7 +12,6 @@ from degan.cli import export
 from degan.errors import UsageError
 from tests.degan.prediction.conftest import noise
 from tests.support.pictures import save
-from tests.support.torchscript import EXPORTS, TRACED
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +45,7 @@ def regression(tmp_path, change=""):
     return train(tmp_path, settings, model=parts["model"], loss=parts["loss"], data=parts["dataset"]), code
 
 
-@pytest.mark.parametrize("ending", EXPORTS)
+@pytest.mark.parametrize("ending", export.KINDS)
 def test_a_table_without_targets_passes_the_dataset(ending, predicted, tmp_path):
     run, code = regression(tmp_path)
     inputs = np.array([[2, 1], [-5, 2], [0, 0.0]])
@@ -98,7 +97,7 @@ def test_outputs_of_other_lengths_and_further_outputs_are_kept(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("last", "ending"), [(nn.Softmax(1), ".onnx"), (nn.Sigmoid(), ".onnx"), (nn.LogSoftmax(1), TRACED)], ids=str
+    ("last", "ending"), [(nn.Softmax(1), ".onnx"), (nn.Sigmoid(), ".onnx"), (nn.LogSoftmax(1), ".pt2")], ids=str
 )
 def test_a_final_activation_is_not_applied_twice(last, ending, predicted, tmp_path):
     images = [(Image.fromarray(noise(n, 6, 6)), n % 3) for n in range(20)]

@@ -3,7 +3,7 @@
 import json
 import re
 import shutil
-import warnings
+import sys
 from pathlib import Path
 
 import msgspec
@@ -19,7 +19,6 @@ from degan import datasets, user_code
 from degan.cli import evaluate, export, generate
 from degan.models import pretrained
 from degan.models.backbone import PretrainedNetwork
-from degan.storage.artifacts import model_file
 from degan.trained import export_formats, exporting
 from degan.trained.saved import Saved
 from tests.degan.data.test_users_folder import linear_grey_profile, swapped_profile
@@ -27,12 +26,10 @@ from tests.degan.prediction.conftest import CLASSES, as_in_training, noise, trai
 from tests.degan.prediction.test_predict import dataset, write_tiff
 from tests.golden.__main__ import FOLDERS
 from tests.golden.runs import live
-from tests.support.torchscript import HAS_TORCHSCRIPT, TRACED, needs_torchscript
 
 pytestmark = pytest.mark.slow
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "predict.md"
-ENDINGS = [".safetensors", pytest.param(".pt", marks=needs_torchscript), pytest.param(".onnx", marks=pytest.mark.slow)]
 
 
 def exported(run: Path, file: Path, *words: str) -> Path:
@@ -40,7 +37,7 @@ def exported(run: Path, file: Path, *words: str) -> Path:
     return file
 
 
-@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("ending", export.KINDS)
 def test_a_file_predicts_as_its_run_and_names_nothing_of_the_site(ending, predicted, tmp_path):
     run = trained(tmp_path / "run", root := dataset(tmp_path / "secret-folder", write_tiff))
     file, image = exported(run, tmp_path / f"model{ending}"), root / "test/dark/4.tif"
@@ -53,6 +50,7 @@ def test_a_file_predicts_as_its_run_and_names_nothing_of_the_site(ending, predic
     torch.testing.assert_close(network(torch.ones(3, 1, 8, 8)), of_run(torch.ones(3, 1, 8, 8)))
     assert network.description == of_run.description and network.description["class_names"] == list(CLASSES)
     assert network.description["preprocessing"]["ranges"]["integers"] == [0, 4095]
+    assert not any(str(path).encode() in file.read_bytes() for path in (Path(degan.__file__).parent, sys.prefix))
     assert "secret" not in json.dumps(network.description) + Path(f"{file}.md").read_text()
     assert "one model" in predicted(file, image, "--best").refusal
 
@@ -111,31 +109,19 @@ def test_files_of_other_programs_and_damaged_ones_are_refused(run, photos, predi
             return open, (str(tmp_path / "unpickled"), "w")
 
     torch.save(Bomb(), tmp_path / "zip.pt")
+    torch.save(Bomb(), tmp_path / "zip.pt2")
     torch.save(Bomb(), tmp_path / "plain.pt", _use_new_zipfile_serialization=False)
     save_file({"a": torch.ones(1)}, tmp_path / "other.safetensors")
     save_file({"a": torch.ones(1)}, tmp_path / "newer.safetensors", {"degan": '{"format": 2}'})
     save_file({"a": torch.ones(1)}, tmp_path / "half.safetensors", {"degan": '{"format": 1}'})
     save_file({"a": torch.ones(1)}, tmp_path / "tensors.safetensors", Saved.load(run, None).description.as_metadata())
-    for ending in (TRACED, ".safetensors"):
+    for ending in (".pt2", ".safetensors"):
         (tmp_path / f"cut{ending}").write_bytes(exported(run, tmp_path / "good" / f"m{ending}").read_bytes()[:-40])
     for name in ("text.onnx", "model.h5"):
         (tmp_path / name).write_text("nothing")
     for file in [*filter(Path.is_file, tmp_path.iterdir()), tmp_path / "missing.onnx"]:
         assert file.name in predicted(file, photos).refusal
     assert not (tmp_path / "unpickled").exists()
-
-
-@needs_torchscript
-def test_torchscript_holds_views_and_unused_tensors_too(run, tmp_path):
-    network = torch.nn.Linear(2, 3)
-    network.weight = torch.nn.Parameter(torch.randn(2, 3).T)
-    network.register_buffer("unused", torch.tensor([1.5], dtype=torch.bfloat16))
-    network.register_buffer("empty", torch.zeros(0, 2))
-    metadata = Saved.load(run, None).description.as_metadata()
-    export_formats.write(network, {"samples": torch.ones(2, 2)}, tmp_path / "m.pt", metadata=metadata)
-    torch.testing.assert_close(model_file.read(tmp_path / "m.pt")[1], dict(network.state_dict()), rtol=0, atol=0)
-    with warnings.catch_warnings(action="ignore"):
-        torch.testing.assert_close(torch.jit.load(tmp_path / "m.pt")(torch.ones(1, 2)), network(torch.ones(1, 2)))
 
 
 def test_a_file_is_evaluated_with_the_range_of_its_training(tmp_path, capsys):
@@ -165,7 +151,7 @@ def test_a_file_generates_as_its_run(mode, tmp_path):
     plain |= {"model": {"name": "dcgan", "width": 8, "latent": 4}, "conditional": True, "mode": {"name": mode}}
     plain |= {"class_statistics": mode == "local", "run": {"steps": 2, "evaluate_every": 0, "snapshot_every": 0}}
     run = degan.train(plain, out=tmp_path / "run", processes=False).folder
-    endings = (".safetensors", ".pt") if HAS_TORCHSCRIPT else (".safetensors",)
+    endings = (".safetensors", ".pt2")
     drawn = []
     for source in (run, *(exported(run, tmp_path / f"g{ending}") for ending in endings)):
         assert generate.main([str(source), "--count", "12", "--out", str(tmp_path / "x.npz")]) == 0
@@ -183,12 +169,6 @@ def test_the_file_of_a_pretrained_classifier_needs_no_download(run, tmp_path, mo
     monkeypatch.delattr(pretrained, "load")
     images = torch.rand(2, 3, 16, 16)
     torch.testing.assert_close(degan.load(tmp_path / "m.safetensors")(images), network(images))
-
-
-@needs_torchscript
-def test_a_stored_generator_loads_from_its_export(tmp_path):
-    network, latents = degan.load(exported(FOLDERS / "local", tmp_path / "g.pt")), degan.load(FOLDERS / "local")
-    torch.testing.assert_close(network.state_dict(), latents.state_dict(), rtol=0, atol=0)
 
 
 def test_a_released_torchscript_file_loads_also_without_torchscript():

@@ -135,10 +135,8 @@ def test_a_latent_determines_its_image_and_an_untrained_upsampler_only_enlarges(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("suffix", [".safetensors", ".pt", pytest.param(".onnx", marks=pytest.mark.release)])
+@pytest.mark.parametrize("suffix", [".safetensors", ".pt2", pytest.param(".onnx", marks=pytest.mark.release)])
 def test_an_export_has_both_stages(tmp_path, suffix):
-    if suffix == ".pt" and not hasattr(torch.jit, "trace"):
-        pytest.skip("this PyTorch writes no TorchScript")
     generator = with_detail(pair_of(conditional=True).modules["generator"]).eval()
     inputs = {"latents": torch.randn(2, 4), "labels": torch.tensor([2, 0])}
     assert export_formats.write(generator, inputs, tmp_path / f"model{suffix}", {}) < 1e-5
