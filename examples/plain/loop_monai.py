@@ -4,6 +4,11 @@ import os
 from pathlib import Path
 
 import torch
+
+if not hasattr(torch.jit, "interface"):
+    # MONAI 1.6 imports only with this decorator of TorchScript, which PyTorch 2.16 has removed.
+    torch.jit.interface = lambda cls: cls
+
 from monai import transforms as T
 from monai.data import CacheDataset, DataLoader
 from monai.inferers import sliding_window_inference

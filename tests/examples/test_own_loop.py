@@ -17,7 +17,6 @@ from safetensors.torch import load_file, save_file
 from degan.cli import examples
 from degan.storage.runs.lines import read_lines
 from tests.support.forks import Fork
-from tests.support.torchscript import HAS_TORCHSCRIPT
 
 ROOT = Path(__file__).resolve().parents[2]
 # By example: its variable with a network, that network's name in a checkpoint, and its number of epochs.
@@ -29,10 +28,7 @@ LOOPS = {
     "lightning": ("model", "classifier", 20),
     "opacus": ("net", "classifier", 20),
 }
-# MONAI 1.6 cannot be imported without TorchScript.
-MONAI = ("monai",) if HAS_TORCHSCRIPT else ()
-RUNNABLE = {name: loop for name, loop in LOOPS.items() if name != "monai" or MONAI}
-LIBRARIES = ("torch._dynamo", "torchvision", *MONAI, "lightning", "opacus", "transformers.trainer")
+LIBRARIES = ("torch._dynamo", "torchvision", "lightning", "opacus", "transformers.trainer")
 # From a round of an epoch to one of 5 steps, of which each takes two batches.
 BY_STEPS = {
     "lightning": {"max_epochs=3": "max_steps=15, accumulate_grad_batches=2"},
@@ -106,7 +102,7 @@ def test_one_worker_that_resumes_ends_as_the_plain_script(tmp_path, monkeypatch,
         return [*words, *(word for one in settings for word in ("--set", one))]
 
     jobs = []
-    for name, (variable, _, epochs) in RUNNABLE.items():
+    for name, (variable, _, epochs) in LOOPS.items():
         for file in (Path(f"loop_{name}.py"), Path(f"plain/loop_{name}.py")):
             text = re.sub(rf"(rounds=|range\(|_epochs=){epochs}\b", r"\g<1>3", file.read_text())
             file.write_text(text.replace("site0", "site2"))
@@ -128,7 +124,7 @@ def test_one_worker_that_resumes_ends_as_the_plain_script(tmp_path, monkeypatch,
 
     for name, _ in jobs:
         assert Path(f"{name}.code").read_text() == ("2" if name.endswith("-short") else "0"), log(name)
-    for name in [*RUNNABLE.keys() - {"opacus"}, *(f"steps-{name}" for name in BY_STEPS)]:
+    for name in [*LOOPS.keys() - {"opacus"}, *(f"steps-{name}" for name in BY_STEPS)]:
         network = LOOPS[name.removeprefix("steps-")][1]
         found = load_file(f"runs/{name}/w0/checkpoints/000003/model.safetensors")
         for key, tensor in load_file(f"{name}-plain.safetensors").items():
@@ -138,7 +134,7 @@ def test_one_worker_that_resumes_ends_as_the_plain_script(tmp_path, monkeypatch,
     assert epsilons[0] < epsilons[1] == epsilons[2]
     for name in BY_STEPS:
         assert "the run has 4 rounds, but the Trainer stops after 3 epochs" in log(f"{name}-short")
-    metrics = dict.fromkeys(MONAI, "dice") | dict.fromkeys(["classifier", *BY_STEPS], "accuracy")
+    metrics = {"monai": "dice"} | dict.fromkeys(["classifier", *BY_STEPS], "accuracy")
     for name, metric in metrics.items():
         (printed,) = re.findall(r"test \w+ (\d\.\d+)", log(f"{name}-plain"))
         tests = [line for line in read_lines(Path(f"runs/{name}/metrics.jsonl")) if line["metric"] == metric]
