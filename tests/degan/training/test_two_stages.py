@@ -21,6 +21,7 @@ from degan.training.accumulation import Batches
 from tests.golden.runs import live
 from tests.support.pictures import make
 from tests.support.pretrained import RANDOM, random_resnet
+from tests.support.tiers import release_except
 
 MODEL = {"name": "projected", "features": RANDOM, "latent": 4, "width": 2, "min_width": 2, "head_width": 2}
 MODEL |= {"noise": True, "fine_head": True, "two_stages": True}
@@ -135,7 +136,7 @@ def test_a_latent_determines_its_image_and_an_untrained_upsampler_only_enlarges(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("suffix", [".safetensors", ".pt2", pytest.param(".onnx", marks=pytest.mark.release)])
+@pytest.mark.parametrize("suffix", release_except([".safetensors", ".pt2", ".onnx"], ".safetensors"))
 def test_an_export_has_both_stages(tmp_path, suffix):
     generator = with_detail(pair_of(conditional=True).modules["generator"]).eval()
     inputs = {"latents": torch.randn(2, 4), "labels": torch.tensor([2, 0])}
