@@ -175,9 +175,6 @@ def test_only_one_module_copies_without_waiting_or_converts_while_it_copies():
     """On MPS the first gives garbage and the second zeros."""
     found = {path.relative_to(ROOT).as_posix(): unsafe_copies(path.read_text("utf-8")) for path in DEVICE_FILES}
     assert found.pop(TRANSFERS)
-    # The first loads only the bytes that it has just made; the second trusts only a known digest.
-    assert found.pop("degan/trained/exported_program.py") == ["torch.export.load"]
-    assert found.pop("degan/models/state_dict_file.py") == ["torch.load"]
     assert {name: calls for name, calls in found.items() if calls} == {}
 
 
