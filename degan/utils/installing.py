@@ -24,7 +24,7 @@ EXTRAS = {
         "openpyxl>=3.1",
     ),
     "mlflow": ("mlflow>=3.19",),
-    "parquet": ("pyarrow>=27.0",),
+    "parquet": ("pyarrow>=26.0",),
     "tensorboard": ("tensorboard>=2.22",),
     "video": ("av>=19.2",),
     "wandb": ("wandb>=0.32",),
