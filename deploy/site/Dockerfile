@@ -1,10 +1,11 @@
 # A site of a study. In a clone of degan: docker build -f deploy/site/Dockerfile -t degan-site .
 FROM python:3.14-slim
 ARG TORCH=cpu
-RUN pip install --no-cache-dir --index-url https://download.pytorch.org/whl/${TORCH} torch torchvision
+RUN pip install --no-cache-dir --index-url https://download.pytorch.org/whl/${TORCH} 'torch>=2.14' torchvision
 COPY setup.cfg pyproject.toml README.md LICENSE /opt/degan/
 COPY config /opt/degan/config
 COPY degan /opt/degan/degan
+COPY docs /opt/degan/docs
 COPY examples /opt/degan/examples
 COPY launch /opt/degan/launch
 COPY peers /opt/degan/peers

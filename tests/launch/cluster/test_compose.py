@@ -70,7 +70,7 @@ def devices(service: dict) -> list[str]:
 
 
 def test_each_worker_has_gpus_of_its_own_and_one_builds_the_image(tmp_path):
-    for gpus, torch in ((0, "cpu"), (2, "cu128")):
+    for gpus, torch in ((0, "cpu"), (2, "cu132")):
         services = content_of("peers=3", gpus)["services"]
         workers = [services[f"worker-{number}"] for number in range(3)]
         assert workers[0]["build"]["args"] == {"TORCH": torch} and "pull_policy" not in workers[0]
