@@ -59,7 +59,7 @@ def run(
     args += [*code_option.to_args(code), *(["--resume"] if resume else [])]
     manifests.write_new(target, program(experiment, [*([file] if file else []), *args], cluster, walltime, network))
     manifests.show_plan(packed)
-    print(f"python {shlex.quote(str(target))}")
+    print(f"~/enoslib/bin/python {shlex.quote(str(target))}")
     return 0
 
 

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -35,6 +36,14 @@ def write(out, cluster="paravance", walltime="01:00:00", network="10ms,100mbit",
     return grid5000.run("smoke", cluster, str(out), 2, list(overrides), walltime, network, None)
 
 
+def activated(folder: Path) -> dict[str, str]:
+    """The variables of a shell in which degan has another environment than the program's."""
+    (folder / "bin").mkdir()
+    (folder / "bin" / "degan").touch(0o755)
+    (folder / "bin" / "python").symlink_to(sys.executable)
+    return os.environ | {"PYTHONPATH": str(folder), "PATH": str(folder / "bin")}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("sleeps_s", "code"), [(0, 3), (60, 130)])
 def test_the_program_reserves_runs_and_gives_back(tmp_path, sleeps_s, code):
@@ -46,8 +55,7 @@ def test_the_program_reserves_runs_and_gives_back(tmp_path, sleeps_s, code):
     stop = "import signal; signal.signal(signal.SIGINT, lambda *_: sys.exit(130)); "
     text = LAUNCH.format(sleeps_s, code).replace("time; ", f"time; {stop}", 1)
     (tmp_path / "degan" / "__main__.py").write_text(text)
-    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
-    ended = subprocess.run([sys.executable, "run.py"], cwd=tmp_path, env=environment, timeout=50)
+    ended = subprocess.run([sys.executable, "run.py"], cwd=tmp_path, env=activated(tmp_path), timeout=50)
     assert ended.returncode == code
     calls = json.loads((tmp_path / "calls").read_text())
     assert [name for name, *_ in calls] == [
@@ -55,7 +63,18 @@ def test_the_program_reserves_runs_and_gives_back(tmp_path, sleeps_s, code):
     ]
     assert calls[1][2] == {"roles": ["worker"], "cluster": "paravance", "nodes": 2}
     words = json.loads((tmp_path / "launched").read_text())
-    assert words == ["hosts", "smoke", "--set", "run.steps=5", "--hosts", "node1,node2", "--python", sys.executable]
+    python = str(tmp_path / "bin" / "python")
+    assert words == ["hosts", "smoke", "--set", "run.steps=5", "--hosts", "node1,node2", "--python", python]
+
+
+@pytest.mark.slow
+def test_nothing_is_reserved_without_degan(tmp_path):
+    assert write(tmp_path / "run.py") == 0
+    (tmp_path / "enoslib.py").write_text(ENOSLIB)
+    environment = os.environ | {"PYTHONPATH": str(tmp_path), "PATH": str(tmp_path)}
+    ended = subprocess.run([sys.executable, "run.py"], cwd=tmp_path, env=environment, capture_output=True, timeout=50)
+    assert ended.returncode == 2 and b"activate" in ended.stderr
+    assert not (tmp_path / "calls").exists()
 
 
 @pytest.mark.slow
@@ -66,10 +85,9 @@ def test_ctrl_c_gives_the_nodes_back_after_the_workers_have_saved(tmp_path):
     (tmp_path / "degan" / "__init__.py").touch()
     text = "import signal, sys; signal.signal(signal.SIGINT, lambda *_: sys.exit(77)); print('trains', flush=True)"
     (tmp_path / "degan" / "__main__.py").write_text(f"{text}; signal.pause()")
-    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     command = [sys.executable, "run.py"]
     with subprocess.Popen(
-        command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True
+        command, cwd=tmp_path, env=activated(tmp_path), stdout=subprocess.PIPE, text=True, start_new_session=True
     ) as program:
         assert program.stdout.readline() == "trains\n"
         # As a terminal does.
