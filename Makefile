@@ -1,5 +1,7 @@
 # Each target sets itself up in .venv on a fresh machine.
-PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
+MIN_PYTHON := $(shell cat .python-version)
+PYTHON ?= $(shell command -v python$(MIN_PYTHON) || command -v $(NEWEST_PYTHON) || echo python3)
+IS_NEW_ENOUGH = -c 'import sys; sys.exit(sys.version_info < tuple(map(int, "$(MIN_PYTHON)".split("."))))'
 VENV ?= .venv
 BIN := $(VENV)/bin
 OLDEST ?= build/oldest
@@ -56,8 +58,12 @@ help:
 	@echo "make clean       remove what the other targets made (the virtual environment and $(RUN))"
 
 # torch and torchvision come together, so that their versions fit. The demo installs no tool of the tests: on a new
-# Python some of these may have no wheel yet.
+# Python some of these may have no wheel yet. `venv` keeps the interpreter of an existing environment.
 $(VENV)/demo-ready: setup.cfg pyproject.toml
+	@$(PYTHON) $(IS_NEW_ENOUGH) || \
+		{ echo "$(PYTHON) is not Python $(MIN_PYTHON) or newer; install one (docs/versions.md), or pass PYTHON=PATH" >&2; exit 2; }
+	@[ ! -e $(BIN)/python ] || $(BIN)/python $(IS_NEW_ENOUGH) || \
+		{ echo "$(VENV) has an older Python than $(MIN_PYTHON); remove that folder" >&2; exit 2; }
 	@echo "== setting up $(VENV): torch, torchvision, redis and the rest (a few minutes, once)"
 	$(PYTHON) -m venv $(VENV)
 	$(INSTALL) --upgrade pip

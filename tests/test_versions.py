@@ -4,7 +4,9 @@
 """
 
 import ast
+import configparser
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -53,6 +55,46 @@ def test_the_tools_and_the_pages_name_the_oldest_versions():
     images = [*ROOT.glob("deploy/*/Dockerfile"), ROOT / "launch/cluster/templates/Dockerfile.j2"]
     for file in [*images, ROOT / ".github/workflows/ci.yml"]:
         assert re.findall(r"python:([\d.]+)", file.read_text()) == [python], file
+    # The index of a discontinued CUDA version still has an old PyTorch.
+    for file in images:
+        assert re.findall(r"'torch>=([\d.]+)'", file.read_text()) == [bounds["torch"]], file
+    assert set(re.findall(r"\bpython=([\d.]+)", pages)) == {python}
+
+
+def test_the_image_of_a_site_has_the_targets_of_the_links_in_the_package():
+    lines = re.findall(r"(?m)^COPY (.*) \S+$", (ROOT / "deploy/site/Dockerfile").read_text())
+    copied = set(" ".join(lines).split())
+    links = [path for path in (ROOT / "degan").rglob("*") if path.is_symlink()]
+    assert links and {link.resolve().relative_to(ROOT).parts[0] for link in links} <= copied
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
+@pytest.mark.parametrize(("old", "fix"), [("python", "PYTHON="), (".venv/bin/python", "remove")])
+def test_make_refuses_an_old_python_before_it_changes_anything(tmp_path, old, fix):
+    for name in ("Makefile", ".python-version", "setup.cfg", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path)
+    (tmp_path / old).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / old).write_text(f'#!/bin/sh\nexec {sys.executable} -c "import sys; sys.version_info = (3, 9); $2"\n')
+    (tmp_path / old).chmod(0o755)
+    before = set(tmp_path.rglob("*"))
+
+    python = tmp_path / old if old == "python" else sys.executable
+    command = ["make", ".venv/demo-ready", "VENV=.venv", f"PYTHON={python}"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert ended.returncode == 2 and fix in ended.stderr
+    assert set(tmp_path.rglob("*")) == before
+
+
+@pytest.mark.release
+@pytest.mark.skipif(sys.version_info[:2] != boot.MIN_PYTHON, reason="ONNX Runtime has no build for a newer Python")
+def test_all_extras_resolve_together():
+    """This needs pip's index, and installs nothing."""
+    setup = configparser.ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    lists = [setup["options"]["install_requires"], *setup["options.extras_require"].values()]
+    requirements = {line for listed in lists for line in listed.strip().splitlines()}
+    run(sys.executable, "-m", "pip", "install", "--dry-run", "--prefer-binary", *sorted(requirements), cwd=ROOT)
 
 
 def test_an_old_python_can_parse_the_program_that_refuses_it():
