@@ -89,7 +89,7 @@ def test_a_run_on_hosts_holds_its_folder(monkeypatch, tmp_path, capsys):
         (
             ["compose", "--mount", "/pictures:/data", "--gpus", "1"],
             "compose.yaml",
-            ["/pictures:/data:ro", "device_ids: ['1']", "TORCH: cu128"],
+            ["/pictures:/data:ro", "device_ids: ['1']", "TORCH: cu132"],
         ),
         (
             ["grid5000", "--cluster", "paravance", "--walltime", "03:00:00", "--network", "10ms,1gbit"],
