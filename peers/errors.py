@@ -12,6 +12,7 @@ PeersError
 ├── OtherValuesError        this worker: it must begin again with values of the run that it joins
 ├── NotReportedError        nobody: a server does not provide optional information
 ├── BusError                a Redis that worked, and then failed for longer than a lease
+│   └── NodeEndedError      a peer's Redis that has ended, and has lost its data
 └── StalledError            a live peer that stopped making progress
 """
 
@@ -167,6 +168,10 @@ class BusError(PeersError):
     def __init__(self, message: str = "", code: str | None = None):
         super().__init__(message)
         self.code = code or "bus"
+
+
+class NodeEndedError(BusError):
+    """A peer's Redis refuses connections, and kept its data only in memory. No incarnation on it can continue."""
 
 
 class StalledError(PeersError):

@@ -257,11 +257,18 @@ class Bus(Protocol):
     def release_lease(self) -> None:
         """Release the lease. Published entries remain for a while, for peers that are still reading."""
 
+    def release_lease_at_death(self) -> None:
+        """Have the lease released as soon as this process ends, if that is before `close`. Raises OSError."""
+
     def get_leases(self, server: int, peers: Collection[int] | None = None) -> Mapping[int, Lease | None]:
-        """Return the current leases of the peers on a server, None for a missing one. Raises as `receive` does.
+        """Return the current leases of the peers on a server, None for a missing one.
 
         Args:
             peers: a subset of the server's peers; None for all.
+
+        Raises:
+            NodeEndedError: the server has ended, and its leases with it.
+            BusError: as in `receive`.
         """
 
     def latest_incarnation(self, peer: int) -> str:

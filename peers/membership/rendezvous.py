@@ -9,7 +9,7 @@ cases:
   return to the latest checkpoint that all have.
 * Replay: this worker replaced the unexpired lease of a training worker, so no peer has dropped it. Its checkpoint is
   from that training history, and every entry that the peers published since is still readable. It replays from the
-  checkpoint.
+  checkpoint. A dead worker's lease is usually released at once, which rules this out; see `_is_restart_awaited`.
 * Join: the others are already training. This worker adopts the state of the most advanced peer. With a
   history it first waits until it and all members hear each other, and it starts alone if its own model has more work.
   It never asks a peer whose weights are ruined.
@@ -63,6 +63,7 @@ class Policy:
     Attributes:
         peer_info: plain values to publish for the peers.
         may_replay: whether missed entries can be read again, so that a restart need not be a join.
+        is_synchronous: whether a replay ends with exactly the weights of an undisturbed run.
         places: the address of each worker's node, for the log.
         workers: the number of workers; None if this worker follows all others.
         peers: the peers to meet; None for all peers of the bus.
@@ -104,6 +105,7 @@ class Policy:
     open_keys: Collection[str] = ()
     has_taken_values: bool = False
     precedence: float = 0.0
+    is_synchronous: bool = False
 
 
 class Rendezvous:
@@ -190,6 +192,17 @@ class Rendezvous:
         )
         if self._policy.newcomers is not None:
             self._policy.newcomers.start()
+        if self._bus.servers and not self._is_restart_awaited:
+            try:
+                self._bus.release_lease_at_death()
+            except OSError as error:
+                self._log(f"cannot watch this process ({error}); if it dies, the others wait until its lease expires")
+
+    @property
+    def _is_restart_awaited(self) -> bool:
+        """Whether the lease outlives this process, for a replay: it is exact, or the peers must wait anyway."""
+        needs_all = self._options.min_peers >= len(self._attendance.expected.peers)
+        return self._policy.may_replay and (self._policy.is_synchronous or needs_all)
 
     def attach(self, roster: Roster) -> None:
         """After `meet`: let work decide who yields, if this worker and its peers keep a history."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from peers.bus.busy import busy_since
 from peers.bus.interface import Bus
 from peers.bus.outage import Outage
-from peers.errors import BusError, MessageError, PeersError
+from peers.errors import BusError, MessageError, NodeEndedError, PeersError
 from peers.membership.lease import heartbeat_s
 from peers.membership.roster import failed
 from peers.membership.state import DEPARTURES, Poll
@@ -27,6 +27,8 @@ from peers.wire.header import is_chunk
 MAX_DRAIN_READS = 64
 # With more servers than this, leases are polled less often, so that polling cannot saturate a small machine.
 MAX_FULL_RATE_SERVERS = 8
+# The shortest interval between two polls. A poll holds entries up for a round trip, so it is shorter without any.
+MIN_POLL_S, MIN_IDLE_POLL_S = 1.0, 0.5
 # The pause after a failure.
 RETRY_DELAY_S = 0.2
 
@@ -34,8 +36,8 @@ RETRY_DELAY_S = 0.2
 class ServerReader:
     """Follows the peers on one server, incarnation by incarnation.
 
-    A peer is dropped when its lease expires, or when its server has not responded for a lease duration. A new
-    incarnation is followed from its start, after the remaining entries of the old one have been read.
+    A peer is dropped when its lease is gone, or when its server has ended or has not responded for a lease duration.
+    A new incarnation is followed from its start, after the remaining entries of the old one have been read.
 
     A subclass overrides `_read` and `_follow` to read something other than outboxes, and `_read_leases` to choose which
     leases are polled.
@@ -47,7 +49,7 @@ class ServerReader:
         known: incarnations that are followed already (peer -> incarnation).
 
     Attributes:
-        poll_s: the interval between polls of the leases.
+        poll_s, idle_poll_s: the interval between polls of the leases, and that while nothing arrives.
         last_answer: when the server last answered, or its thread began, on the monotonic clock.
     """
 
@@ -72,8 +74,10 @@ class ServerReader:
         self._processes: dict[int, tuple[str, int, str]] = {}
         # By stream: the latest entry that was reread.
         self._reread: dict[tuple[int, bool], tuple[str, int]] = {}
-        self.poll_s = min(max(1.0, (len(bus.servers) - len(bus.unlocated_peers)) / MAX_FULL_RATE_SERVERS), lease_s / 4)
-        self._next_poll = self._grace_until = 0.0
+        affordable_s = (len(bus.servers) - len(bus.unlocated_peers)) / MAX_FULL_RATE_SERVERS
+        self.poll_s = min(max(MIN_POLL_S, affordable_s), lease_s / 4)
+        self.idle_poll_s = min(max(MIN_IDLE_POLL_S, affordable_s), lease_s / 4)
+        self._next_poll = self._next_idle_poll = self._grace_until = 0.0
         self.last_answer = time.monotonic()
         # The shortest poll of the leases, and the estimated time at which the latest reply's entries were sent.
         self._round_trip_s = math.inf
@@ -110,7 +114,9 @@ class ServerReader:
                     self._grace_until = time.monotonic() + heartbeat_s(self._lease_s) + 1.0
                 self._watch(leases, known)
                 self._next_poll = time.monotonic() + self.poll_s
-            self._read(timeout_s)
+                self._next_idle_poll = time.monotonic() + self.idle_poll_s
+            if not self._read(timeout_s):
+                self._next_poll = min(self._next_poll, self._next_idle_poll)
             self.last_answer = time.monotonic()
             # End the outage only after both the poll and the read have succeeded: they use separate connections, each
             # of which fails once after an outage.
@@ -120,6 +126,9 @@ class ServerReader:
             if not self._is_stopped:
                 self._outage.fails(f"{error}; trying again")
                 self._next_poll = 0.0
+                if isinstance(error, NodeEndedError):
+                    for peer in self._bus.servers[self._server]:
+                        self._drop(peer, "its Redis has ended")
                 self._drop_unreachable()
                 self._roster.note_silent(self._bus.servers[self._server])
             return False
@@ -291,7 +300,7 @@ class ReaderThreads:
         try:
             while not self._closing.is_set():
                 # Shorter timeouts cost extra requests; with 64 workers on one machine, half of its CPU time.
-                if not reader.serve(reader.poll_s):
+                if not reader.serve(reader.idle_poll_s):
                     self._closing.wait(RETRY_DELAY_S)
         except Exception as error:  # Pass it to the main thread, which raises it.
             if not self._closing.is_set():

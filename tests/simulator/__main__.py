@@ -1,6 +1,7 @@
 """`python -m tests.simulator SEED` prints its timelines; `python -m tests.simulator FIRST STOP` searches a range."""
 
 import argparse
+import dataclasses
 import multiprocessing
 import signal
 import sys
@@ -11,6 +12,8 @@ from tests.simulator.simulation import Simulation
 
 # A thread that blocks on something real, or never blocks, stops the virtual clock.
 MAX_WALL_S = 120
+# The faults that the others may or may not know for certain.
+DEATHS = {"restart", "slow_join", "failed_join", "blackout", "wipe", "empty"}
 
 
 def simulate(scenario):
@@ -26,7 +29,8 @@ def simulate(scenario):
 
 
 def scenarios(seed, is_shipped_only):
-    return [*([] if is_shipped_only else draw_all(seed)), draw_shipped(seed)]
+    drawn = [*([] if is_shipped_only else draw_all(seed)), draw_shipped(seed)]
+    return drawn + [dataclasses.replace(one, sees_deaths=True) for one in drawn if DEATHS.intersection(one.kinds)]
 
 
 def violation(seed, is_shipped_only=False):

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from peers import activity
 from peers.bus.redis.client import SOCKET_TIMEOUT_S
-from peers.errors import BusError, LeaseExpiredError, MessageError, SetupError, UnreachableError
+from peers.errors import BusError, LeaseExpiredError, MessageError, NodeEndedError, SetupError, UnreachableError
 from tests.simulator.scheduler import Signal, current, monotonic, sleep
 from tests.support.memory_bus import MemoryBus, MemoryHub
 
@@ -36,6 +36,7 @@ class Node(MemoryHub):
 
 class Network:
     """`cuts` counts the faults on each pair of a client's host and a server's, and `down` those of each server.
+    The servers in `ended` are down as well, and refuse connections.
 
     `thin` has the bytes per second of each host whose links share one thin line. On a host in `starved`, the
     next thread that finds a lease missing pauses for so many seconds before it acts. A host in `late_states` sees
@@ -45,7 +46,7 @@ class Network:
     def __init__(self, scheduler, delay_s, bytes_per_s):
         self._scheduler, self._delay_s, self._bytes_per_s = scheduler, delay_s, bytes_per_s
         self._nodes, self._links, self._free_at = {}, {}, {}
-        self.cuts, self.down = Counter(), Counter()
+        self.cuts, self.down, self.ended = Counter(), Counter(), Counter()
         self.thin, self.starved, self.late_states = {}, {}, {}
 
     def node(self, host):
@@ -58,6 +59,9 @@ class Network:
 
     def reach(self, host):
         """The node of a host, if it answers the calling process. Raises BusError."""
+        link = current().process.name, host
+        if self.ended[host] == self.down[host] > 0 and not self.cuts[link]:
+            raise (BusError if link[0] == host else NodeEndedError)(f"{host} refuses connections")
         if not self.is_open(host):
             sleep(SOCKET_TIMEOUT_S)
             raise BusError(f"{host} does not answer")
@@ -166,6 +170,9 @@ class SimulatedBus:
         if self._network.is_open(self._home):
             self._own.release_lease()
 
+    def release_lease_at_death(self):
+        current().process.watched.add(self)
+
     def get_claims(self, numbers):
         return {number: one for number, one in self._network.reach(self._home).claims.items() if number in numbers}
 
@@ -185,7 +192,10 @@ class SimulatedBus:
         host, view = self._hosts[peer], self._views[peer]
         if host is None:
             return ask(view)
-        self._network.reach(host)
+        try:
+            self._network.reach(host)
+        except NodeEndedError as error:
+            raise BusError(str(error)) if host == self._home else error from None
         answer = ask(view)
         size_bytes, view.received_bytes = view.received_bytes, 0
         if answer:
@@ -268,6 +278,7 @@ class SimulatedBus:
             yield answer
 
     def close(self):
+        current().process.watched.discard(self)
         for view in self._views.values():
             view.close()
 

@@ -40,6 +40,7 @@ class Scenario:
     calm_rounds: the length of a run of whole workers is a setting, so it has these rounds after the last fault.
     budget: "minutes" or "epochs", to give that length by this setting.
     is_second_run: whether a run with the same settings has finished on the same Redis servers.
+    sees_deaths: whether a dead program's watcher survives it, and an emptied Redis refuses connections for a while.
     """
 
     options: dict
@@ -61,6 +62,7 @@ class Scenario:
     calm_rounds: int = 32
     budget: str | None = None
     is_second_run: bool = False
+    sees_deaths: bool = False
 
     @property
     def has_workers(self):

@@ -34,6 +34,8 @@ class Process:
         # A restarted program cannot tell that its predecessor is dead, as in a new container.
         self.identity = f"{name}/{scheduler.now}"
         self.is_dead = False
+        # The buses whose leases a watcher releases at this process's death.
+        self.watched = set()
         self.resumes_at = self.missed_s = 0.0
 
     def suspend(self, seconds, stops_clock):

@@ -35,7 +35,7 @@ from tests.simulator.ledger import Ledger
 from tests.simulator.loop_host import LoopHost
 from tests.simulator.network import Network, SimulatedVisitor, url_of
 from tests.simulator.scenario import LEASE_S, PASS_S, TIMEOUT_S
-from tests.simulator.scheduler import Event, Scheduler, Task, current, installed, sleep
+from tests.simulator.scheduler import Event, Process, Scheduler, Task, current, installed, sleep
 
 RECOVERY_S = 180.0
 END_S = 400.0
@@ -44,6 +44,7 @@ SPARE_ROUNDS = 6
 TIMELINE_LINES = 40
 # A worker has noticed a loss after so long.
 NOTICE_S = LEASE_S + SOCKET_TIMEOUT_S + 2
+WATCHER_START_S = 0.6
 # After one of these faults, all members still read the same terms.
 CLEAN_FAULTS = {"restart", "slow_join", "hang", "newcomer", "guest", "diverge", "nan"}
 # These excuse no failure of a whole worker, even if all fail alike.
@@ -95,6 +96,7 @@ class Simulation:
                 "all_reduce.reducer",
             ):
                 patch.setattr(f"peers.{name}.POLL_S", max(0.4, self.scenario.options.get("seconds", 0) / 15))
+            patch.setattr("peers.session.reader.MIN_IDLE_POLL_S", 1.0)
             self.scheduler.run(self._direct)
         return self
 
@@ -179,10 +181,21 @@ class Simulation:
             seconds, [one for one in self.hosts if one.is_running and one.worker is not None][-1], host.step_s
         )
 
+    def crash(self, seconds, host):
+        """Unlike `kill`, this leaves the host's Redis running."""
+        host.process.is_dead = True
+        if self.scenario.sees_deaths:
+            Task(Process(self.scheduler, host.name), partial(self._release_leases, host.process))
+
+    def _release_leases(self, process):
+        sleep(WATCHER_START_S)
+        for bus in process.watched:
+            bus.release_lease()
+
     def restart(self, seconds, host):
         """The program dies, and starts again from its checkpoint."""
         if host.is_running:
-            host.process.is_dead = True
+            self.crash(seconds, host)
             sleep(seconds)
             host.boot()
 
@@ -216,6 +229,8 @@ class Simulation:
 
     def empty(self, seconds, host):
         self.network.node(host.name).empty()
+        if self.scenario.sees_deaths:
+            Task(current().process, partial(self._hold, self.network.ended, [host.name], seconds))
         self._hold(self.network.down, [host.name], seconds)
 
     def cut(self, seconds, reader, writer):

@@ -30,9 +30,8 @@ class Timed(Simulation):
         super().check_round(host, is_void)
         self.steps_at_s[host.number].append(self.scheduler.now)
 
-    def crash(self, seconds, host):
-        """Unlike `kill`, this leaves the host's Redis running."""
-        host.process.is_dead = True
+    def longest_pause_s(self, host):
+        return max(b - a for a, b in itertools.pairwise(self.steps_at_s[host.number]))
 
 
 @pytest.mark.parametrize("fault", ["kill", "crash", "freeze"])
@@ -47,12 +46,24 @@ def test_a_dead_or_frozen_worker_blocks_the_others_only_until_its_lease_expires(
     # If the whole host is silent, the request for its lease must time out first.
     limit_s = LEASE_S + (SOCKET_TIMEOUT_S if fault == "kill" else 0)
     for host in simulation.hosts[:2]:
-        longest_s = max(b - a for a, b in itertools.pairwise(simulation.steps_at_s[host.number]))
         assert (host.outcome, host.round, host.joins) == ("finished", 20, 0)
-        assert 5 < longest_s < limit_s + MARGIN_S
+        assert 5 < simulation.longest_pause_s(host) < limit_s + MARGIN_S
     assert any(
         re.match(r"waiting for .*workers? (0, 1, )?2 .*\(5 s so far", line) for line in simulation.hosts[0].lines
     )
+
+
+@pytest.mark.parametrize("fault", ["crash", "empty"])
+@pytest.mark.parametrize("mode", MODES)
+def test_a_certain_death_blocks_the_others_for_less_than_two_seconds(mode, fault):
+    """Worker 0 leads, if any does."""
+    faults, bus = [Fault(4.5, fault, (0,), LEASE_S / 2)], {"min_peers": 1, "lease_s": LEASE_S}
+    scenario = Scenario(MODES[mode], (STEP_S / STEPS,) * 3, faults, last_round=20, bus=bus, sees_deaths=True)
+    simulation = Timed(scenario).run()
+    for host in simulation.hosts[1:]:
+        assert (host.outcome, host.round, host.joins) == ("finished", 20, 0)
+        assert any(line.startswith("worker 0 is gone") for line in host.lines)
+        assert simulation.longest_pause_s(host) < 2 + STEP_S
 
 
 @pytest.mark.parametrize("deprived", [(2,), (0, 1)], ids=["the joiner", "the others"])

@@ -338,6 +338,9 @@ class MemoryBus:
     def put_notice(self, line: str, seconds: int | None = None) -> None:
         pass  # This bus has no log.
 
+    def release_lease_at_death(self) -> None:
+        pass  # The hub dies with the process.
+
     def release_lease(self) -> None:
         with self._hub.changed:
             old = self._lease(self.worker)

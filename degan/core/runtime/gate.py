@@ -46,7 +46,7 @@ FORWARDED_ATTRIBUTES = frozenset(
     | {"trim", "sequence", "follow", "receive", "rewind", "retains", "latest_sequence"}
     | {"poll_rounds", "prefetch_rounds", "fetch_round", "stream_round", "get_chunks", "retain_board", "delete_board"}
     | {"get_state", "delete_state"}
-    | {"release_lease", "get_leases", "latest_incarnation", "is_stop_requested", "get_claims"}
+    | {"release_lease", "release_lease_at_death", "get_leases", "latest_incarnation", "is_stop_requested", "get_claims"}
     | {"get_finish_marks", "get_marks", "get_notices", "delete_notice"}
     | {"written_bytes", "sent_bytes", "count_readers", "received_bytes", "retries"}
     | {"publish_busy_s", "read_busy_s", "slow_read_s"}

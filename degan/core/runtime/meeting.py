@@ -116,6 +116,7 @@ class Meeting[Pattern: HasRoster](Lifecycle[Pattern]):
         policy = Policy(
             peer_info=peer_info,
             may_replay=may_replay,
+            is_synchronous=slack == 0,
             places=node_addresses(settings),
             workers=None if follows_all else settings.workers,
             peers=near,

@@ -4,15 +4,16 @@ It uses plain XREAD with private cursors: no consumer groups (every peer needs e
 retain messages), and no Lua. XADD and XREAD carry the vectors, and use the zero-copy connections of
 `peers.bus.redis.resp`. All small commands use redis-py.
 
-| methods                                      | module                      |
-| -------------------------------------------- | --------------------------- |
-| all writes to streams, boards and the state  | `peers.bus.redis.writer`    |
-| this worker's lease, status and notice       | `peers.bus.redis.own_lease` |
-| retries of writes and of `acquire_lease`     | `peers.bus.redis.own_node`  |
-| `follow`, `receive`, `rewind`                | `peers.bus.redis.client`    |
-| `get_chunks`                                 | `peers.bus.redis.chunks`    |
-| `poll_rounds`, `prefetch_rounds`             | `peers.bus.redis.board`     |
-| `stream_round`, `fetch_round`                | `peers.bus.redis.fetch`     |
+| methods                                      | module                          |
+| -------------------------------------------- | ------------------------------- |
+| all writes to streams, boards and the state  | `peers.bus.redis.writer`        |
+| this worker's lease, status and notice       | `peers.bus.redis.own_lease`     |
+| `release_lease_at_death`                     | `peers.bus.redis.lease_watcher` |
+| retries of writes and of `acquire_lease`     | `peers.bus.redis.own_node`      |
+| `follow`, `receive`, `rewind`                | `peers.bus.redis.client`        |
+| `get_chunks`                                 | `peers.bus.redis.chunks`        |
+| `poll_rounds`, `prefetch_rounds`             | `peers.bus.redis.board`         |
+| `stream_round`, `fetch_round`                | `peers.bus.redis.fetch`         |
 """
 
 import contextlib
@@ -27,6 +28,7 @@ import redis
 
 from peers.bus.busy import BusyTimer
 from peers.bus.parallel import ask_all
+from peers.bus.redis import lease_watcher
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.board import MAX_ENTRIES, BoardCursor, BoardReader, RoundLimits
 from peers.bus.redis.chunks import ChunkReader, Node
@@ -40,6 +42,7 @@ from peers.bus.redis.client import (
     make_client,
     set_client_name,
 )
+from peers.bus.redis.diagnosis import is_refused
 from peers.bus.redis.fetch import stream
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.misplaced import MisplacedWorkers, client_name
@@ -51,7 +54,7 @@ from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.writer import Writer
 from peers.bus.traffic import state_bytes
-from peers.errors import BusError
+from peers.errors import BusError, NodeEndedError
 from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
 
 # A repeated claim lasts for a few polls of the member, so that a later run of the same name does not read it.
@@ -170,6 +173,7 @@ class RedisBus:
         self.put_notice = self._lease.put_notice
         self.delete_notice = self._lease.delete_notice
         self.release_lease = self._lease.release_lease
+        self._watched = lease_watcher.WatchedLease(own_url.near, access, run_key, run, worker, incarnation)
         self._notices = Notices(self._authenticator, log)
 
         self._read_busy = BusyTimer()
@@ -199,6 +203,9 @@ class RedisBus:
         self._live: set[int] = set()
         # The servers on which this worker has named its connections as those of a worker with a lease.
         self._polled: set[int] = set()
+        # By server, once it has answered: whether its peers' incarnations end with it. This worker's own node never
+        # counts, because without it this worker cannot continue either.
+        self._is_volatile = {server: False for server, url in enumerate(by_url) if url == own_url.near}
         # Bytes received through redis-py: states, and the rounds of `fetch_round`.
         self._fetched_bytes = 0
         self._bytes_lock = threading.Lock()
@@ -271,7 +278,13 @@ class RedisBus:
             if peer not in self.unlocated_peers:
                 before.disconnect(inuse_connections=False)
                 self.disconnect(self.servers.index((peer,)))
+            self._is_volatile.pop(self.servers.index((peer,)), None)
+            if far == self._own_url.far:
+                self._is_volatile[self.servers.index((peer,))] = False
             self.unlocated_peers.discard(peer)
+
+    def release_lease_at_death(self) -> None:
+        lease_watcher.watch(self._watched)
 
     def put_claim(self, peer: int, claim: bytes) -> None:
         key, (client, name) = self._keys.claim(self.worker), self._node_of[peer]
@@ -409,8 +422,15 @@ class RedisBus:
             return dict.fromkeys(group)
         reader = self._readers[server]
         keys = [key for peer in group for key in (self._keys.lease(peer), self._keys.notice(peer))]
-        with as_bus_errors(reader.client, reader.name, lambda: self._live.difference_update(group)):
-            values = dict(zip(keys, reader.client.mget(keys), strict=True))
+        try:
+            with as_bus_errors(reader.client, reader.name, lambda: self._live.difference_update(group)):
+                values = dict(zip(keys, reader.client.mget(keys), strict=True))
+                if server not in self._is_volatile:
+                    self._is_volatile[server] = reader.client.is_volatile()
+        except BusError as error:
+            if self._is_volatile.get(server) and is_refused(error):
+                raise NodeEndedError(str(error)) from None
+            raise
         if self._may_inspect and self._lease.host is not None and server not in self._polled:
             self._polled.add(server)
             set_client_name(reader.client, client_name(self._keys.run, self.worker, has_claimed=True))
@@ -442,6 +462,7 @@ class RedisBus:
         return fields
 
     def close(self) -> None:
+        lease_watcher.dismiss(self._watched)
         self._node.close()
         self._writer.hang_up()
         self._chunk_reader.close()

@@ -264,6 +264,11 @@ def is_retryable(error: redis.RedisError) -> bool:
     return isinstance(error, redis.ConnectionError | redis.TimeoutError)
 
 
+def is_refused(error: BaseException) -> bool:
+    """Whether a host has answered that nothing listens on the port."""
+    return any(isinstance(chained, ConnectionRefusedError) for chained in _exception_chain(error))
+
+
 def explain_error(error: BaseException | str) -> str:
     """Return the server's error text, followed by its cause and fix if they are known."""
     if isinstance(error, PARSE_ERRORS):

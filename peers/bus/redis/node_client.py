@@ -62,6 +62,14 @@ class NodeClient(redis.Redis):
         """The factor by which to scale a request that took so long, so that it fills the link and no more."""
         return AHEAD_ROUND_TRIPS * (self.round_trip_s / took_s if took_s > self.round_trip_s else 1.0)
 
+    def is_volatile(self) -> bool:
+        """Whether the server says that it has neither an append-only file nor a replica. Raises redis.RedisError."""
+        try:
+            info: Any = self.info()
+        except redis.ResponseError:
+            return False
+        return bool(info.get("aof_enabled") == 0 and info.get("connected_slaves") == 0)
+
     def close(self) -> None:
         self.fails_fast = False
         super().close()

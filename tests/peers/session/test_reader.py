@@ -2,7 +2,7 @@
 
 import pytest
 
-from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
+from peers.errors import BusError, LeaseExpiredError, MessageError, NodeEndedError, PeersError
 from peers.membership.roster import Roster
 from peers.options import Options
 from peers.session import reader as reader_module
@@ -258,6 +258,11 @@ def test_a_server_that_is_away_for_a_lease_drops_all_its_peers(reader, notes, mo
     ]
 
 
+def test_a_server_that_has_ended_drops_all_its_peers_at_once(reader, notes, monkeypatch):
+    play(reader, notes, [(100.0, HERE), (101.0, NodeEndedError("refused"))], monkeypatch)
+    assert notes.told == [f"worker {peer} is gone: its Redis has ended" for peer in (1, 2)]
+
+
 def test_an_outage_that_each_connection_meets_is_one_outage(reader, notes, monkeypatch):
     # The leases are there again, but the connection for the entries is still the old one.
     notes.entries = [[], GONE, []]
@@ -293,8 +298,13 @@ def test_a_server_that_is_back_may_have_lost_the_leases_for_a_moment(reader, not
     assert notes.told == [f"worker {peer} is gone: {reason}" for peer in (1, 2)]
 
 
-def test_the_leases_are_looked_at_every_second_and_not_at_every_read(reader, notes, monkeypatch):
-    looked = []
+@pytest.mark.parametrize(
+    ("entries", "expected"), [([entry(1, 1)], [0.25, 1.25, 2.25, 3.25]), ([], [0.25 + k / 2 for k in range(8)])]
+)
+def test_the_leases_are_looked_at_every_second_or_twice_while_nothing_arrives(
+    reader, notes, monkeypatch, entries, expected
+):
+    looked, notes.entries = [], [entries] * 16
 
     def look(server):
         looked.append(script.now)
@@ -306,7 +316,7 @@ def test_the_leases_are_looked_at_every_second_and_not_at_every_read(reader, not
     for turn in range(1, 17):
         script.now = turn / 4
         assert reader.serve(0.0)
-    assert looked == [0.25, 1.25, 2.25, 3.25]
+    assert looked == expected
 
 
 def test_a_failure_of_a_closed_bus_is_no_outage(reader, notes, monkeypatch):

@@ -169,7 +169,9 @@ def test_both_workers_end_alike_with_parameters(undisturbed, settings):
 @pytest.mark.parametrize("victim", [0, at_release(1)])
 @any_bound
 def test_a_killed_worker_goes_on_from_its_checkpoint(make, undisturbed, settings, victim):
-    run = make(settings)
+    # With a slack, the survivor awaits the restart only if it needs its peer.
+    slack = [setting for setting in settings if setting.startswith("mode.slack=")][-1]
+    run = make(settings if slack == "mode.slack=0" else (*settings, "bus.min_peers=1"))
     survivor = run.start(1 - victim)
     assert run.start(victim, script={6: "kill"}).end() == -signal.SIGKILL
     again = run.start(victim, "--resume", "latest")
