@@ -165,6 +165,7 @@ RUNS = (
     ),
     Run("recipes.shapes shapes"),
     Run("resources.commands {given.two_cells} --images 40 --only generate status", weights=(RESNET, DINOV2)),
+    Run("resources.failover --modes partial_exchange --starts hand"),
     Run("resources.memory --millions 0.01 --passes 2 --modes streaming_diloco"),
     Run("resources.overlap --millions 0.01 --passes 6 --pass-s 0.05 --transfer-s 0.05"),
     Run("resources.read_archives --images 100 --forms folder parquet", keeps=("different samples",)),

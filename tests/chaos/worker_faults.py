@@ -108,15 +108,16 @@ def killed_and_late(mode: str, victim: int) -> Scenario:
             fleet.wait(lambda: fleet.step(victim) >= min(map(fleet.step, others)) - 5, "it to have caught up", 30)
             fleet.advance([0, 1, 2])
             trial.see(f"back after {time.monotonic() - resumed_at:.1f} s")
-            # A round is given up after its deadline, and after a lease where its leader is gone.
-            trial.check_pause(fleet, others, killed_at, fleet.lease_s + MARGIN_S + (4 if is_leader_based(mode) else 0))
+            # With slack 0 the others await a restart. A round with a leader may be given up after its deadline.
+            limit_s = fleet.lease_s if mode == "slack 0 gradients" else 2
+            trial.check_pause(fleet, others, killed_at, limit_s + MARGIN_S + (4 if is_leader_based(mode) else 0))
             trial.check_end(fleet, is_alike=True)
 
     return Scenario(
         1,
         f"{who} killed (-9), back after its lease",
         mode,
-        "the others pause at most a lease; it joins them",
+        "the others continue at once, or with slack 0 after a lease; it joins them",
         run,
         lambda draw: f"w{victim}@step{draw.randint(20, 35)}{_hook(draw)}:kill",
     )
