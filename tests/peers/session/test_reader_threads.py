@@ -94,7 +94,7 @@ def test_a_frozen_redis_holds_no_other_up(redis_url, monkeypatch):
 def test_threads_that_wait_for_their_servers_end_at_once(redis_url, monkeypatch):
     monkeypatch.setattr(client, "BLOCK_S", 3 * HANG_S)
     monkeypatch.setattr(client, "SOCKET_TIMEOUT_S", 4 * HANG_S)
-    monkeypatch.setattr(ServerReader, "poll_s", property(lambda self: 3 * HANG_S, lambda self, value: None), False)
+    monkeypatch.setattr(ServerReader, "idle_poll_s", property(lambda self: 3 * HANG_S, lambda self, value: None), False)
     with reading([f"{redis_url.rpartition('/')[0]}/{number}" for number in range(4)]):
         pass
 
@@ -105,7 +105,7 @@ def test_threads_that_wait_for_their_servers_end_at_once(redis_url, monkeypatch)
 )
 def test_a_failure_in_a_thread_is_told(error, told):
     class Failing:
-        poll_s = 0.0
+        idle_poll_s = 0.0
 
         def serve(self, timeout_s):
             raise error
@@ -125,7 +125,7 @@ def test_a_vacant_server_gets_its_thread_when_it_is_located():
     served, vacant, closing = queue.Queue(), set(range(1, 20)), threading.Event()
 
     def reader(server):
-        return SimpleNamespace(poll_s=0, serve=lambda _: served.put(server) or closing.wait(20), stop=closing.set)
+        return SimpleNamespace(idle_poll_s=0, serve=lambda _: served.put(server) or closing.wait(20), stop=closing.set)
 
     before = set(threading.enumerate())
     threads = ReaderThreads([reader(server) for server in range(20)], served.put, vacant.__contains__)
