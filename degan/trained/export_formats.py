@@ -131,7 +131,7 @@ def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: M
         verbose=False,
     )
     assert program is not None, "the exporter of dynamo returns its program"
-    for graph in (program.model.graph, *program.model.functions.values()):
+    for graph in (program.model.graph, *(function.graph for function in program.model.functions.values())):
         for node in graph.all_nodes():
             # The exporter's notes have the paths of the source files.
             node.metadata_props.clear()
