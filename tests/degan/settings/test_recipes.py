@@ -23,7 +23,7 @@ RAW = "recipe_exchange=gradient_parts"
 TIMED, COUNTED = (UNLIMITED_STEPS, 8, None), (5000, None, None)
 
 # Giving this one turns its adaptation off, also if the value is the recipe's.
-MADE_CONSTANT = {"optimiser.ema_decay": "optimiser.ema_ramp"}
+MADE_CONSTANT = {"optimiser.ema_decay": ("optimiser.ema_ramp", "optimiser.schedule")}
 
 
 def write(folder, kind="photos", size=32):
@@ -106,7 +106,7 @@ def test_each_setting_changes_only_itself_and_its_documented_followers(tmp_path,
             changed = {name for name in before.keys() & after.keys() if before[name] != after[name]}
             if others := {name for name in changed if not any(fnmatch.fnmatch(name, one) for one in allowed)}:
                 undocumented[key] = others
-            assert value != before[key] or changed <= {"run.minutes", MADE_CONSTANT.get(key)}, key
+            assert value != before[key] or changed <= {"run.minutes", *MADE_CONSTANT.get(key, ())}, key
             varied |= changed & {key}
     assert undocumented == {}
     # MD-GAN allows no reconstruction.
