@@ -285,12 +285,12 @@ def _lines(path: Path) -> list[dict]:
 
 
 def worker_commands(file: Path, run: Path, workers: int, prefixes: Sequence[Sequence[str]] = ()) -> list[list[str]]:
-    """The command lines of an experiment's workers."""
+    """The command lines of an experiment's workers. Their Redis servers are open, within private namespaces."""
     found = []
     for number in range(workers):
         prefix = prefixes[number] if prefixes else ()
         words = ["-m", "degan.worker", str(number), "--config", str(file), "--out", str(run)]
-        found.append([*prefix, sys.executable, *words])
+        found.append([*prefix, sys.executable, *words, "--set", "security.secret=none"])
     return found
 
 
