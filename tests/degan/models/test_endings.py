@@ -6,6 +6,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from degan import user_code
+from degan.errors import UsageError
 from degan.models import custom
 from degan.models.endings import remove_corrections
 from degan.settings.schema.models import OwnModel
@@ -90,9 +91,10 @@ def test_an_activation_without_an_inverse_is_named(role, outputs, last, name, ca
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 @needs_torchscript
-def test_the_softmax_of_a_script_is_named(caplog):
+def test_the_softmax_of_a_script_is_refused():
     built("classifier", torch.jit.script(nn.Sequential(nn.Linear(3, 4), nn.Softmax(dim=1))))
-    assert "ends with softmax" in caplog.text
+    with pytest.raises(UsageError, match="ends with softmax"):
+        user_code.raise_objections(has_trained=False)
 
 
 def test_a_sigmoid_that_is_also_a_hidden_activation_stays_there():
