@@ -103,8 +103,8 @@ def entries_by_digest(archive: zipfile.ZipFile) -> dict[str, str]:
 
 
 def _read_program(file: Path) -> tuple[Description, State]:
-    if not zipfile.is_zipfile(file):
-        # Raises PermissionError for an unreadable file.
+    if file.suffix.lower() == ".pt" and not zipfile.is_zipfile(file):
+        # A checkpoint may have this suffix. Raises PermissionError for an unreadable file.
         file.open("rb").close()
         raise description.no_description_error(file)
     with zipfile.ZipFile(file) as archive:
