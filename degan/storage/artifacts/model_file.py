@@ -108,6 +108,9 @@ def _read_program(file: Path) -> tuple[Description, State]:
         file.open("rb").close()
         raise description.no_description_error(file)
     with zipfile.ZipFile(file) as archive:
+        if all(entry.header_offset for entry in archive.infolist()):
+            # In a truncated file, `zipfile` finds an archive that is nested in it.
+            raise ValueError("its end is missing")
         extras = {name.partition("/extra/")[2]: name for name in archive.namelist()}
         texts = {key: archive.read(extras[key]).decode() for key in (description.KEY, TENSORS) if key in extras}
         described = description.from_metadata(texts, file)
