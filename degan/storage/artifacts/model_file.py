@@ -103,10 +103,6 @@ def entries_by_digest(archive: zipfile.ZipFile) -> dict[str, str]:
 
 
 def _read_program(file: Path) -> tuple[Description, State]:
-    if file.suffix.lower() == ".pt" and not zipfile.is_zipfile(file):
-        # A checkpoint may have this suffix. Raises PermissionError for an unreadable file.
-        file.open("rb").close()
-        raise description.no_description_error(file)
     with zipfile.ZipFile(file) as archive:
         if all(entry.header_offset for entry in archive.infolist()):
             # In a truncated file, `zipfile` finds an archive that is nested in it.

@@ -122,7 +122,9 @@ def test_files_of_other_programs_and_damaged_ones_are_refused(run, photos, predi
     for file in [*filter(Path.is_file, tmp_path.iterdir()), tmp_path / "missing.onnx"]:
         assert file.name in predicted(file, photos).refusal
     assert not (tmp_path / "unpickled").exists()
-    assert "damaged" in predicted(tmp_path / "cut.pt2", photos).refusal
+    (tmp_path / "short.pt").write_bytes((tmp_path / "zip.pt").read_bytes()[:-40])
+    for name in ("cut.pt2", "short.pt"):
+        assert "damaged" in predicted(tmp_path / name, photos).refusal
 
 
 def test_a_file_is_evaluated_with_the_range_of_its_training(tmp_path, capsys):
