@@ -84,8 +84,8 @@ def _refuse_older_file(data: Blocks) -> None:
         keys.append(LEAN)
     if keys:
         raise SettingsError(
-            f"{' and '.join(keys)}: only for earlier recipes, which no longer exist; remove what is named, and a "
-            "resumed run keeps its values, or write a new file with degan new"
+            f"{' and '.join(keys)}: no longer supported, because there is one recipe and one form of its networks; "
+            "remove what is named, and a resumed run keeps its values, or write a new file with degan new"
         )
 
 
