@@ -132,7 +132,9 @@ def tensors_in(value: Any, key: str = "", seen: set[int] | None = None) -> Itera
             return
         seen.add(id(value))
         for name, one in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from tensors_in(one, str(name), seen)
+            # A script may save millions of plain values.
+            if not isinstance(one, (int, float, str)):
+                yield from tensors_in(one, str(name), seen)
 
 
 def _named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[str]:
