@@ -7,7 +7,7 @@ not count.
 
 Comparing all windows with all images would take too long. So the search has three passes:
 
-1. Coarse windows at every third shift, which are within a pixel of any other, pick `_SHORTLIST` images.
+1. Coarse windows at every third shift, which are within a pixel of any other, pick `_SHORTLIST` images of a larger set.
 2. Coarse windows at all shifts pick `CANDIDATES` of these.
 3. Only these get the exact distance.
 """
@@ -27,10 +27,9 @@ _SHIFT_DIVISOR = 8
 # A coarse window has this many principal components.
 _COMPONENTS = 32
 _SHORTLIST, _SHIFT_STEP = 2048, 3
-# A CPU compares one query with this many images at once, so that their distances stay in its cache.
-_CPU_BLOCK = 2048
-# An accelerator takes this many queries at once, and as many images as give this many distances (256 MB).
-_DEVICE_QUERIES, _DEVICE_DISTANCES = 64, 2**26
+# The distances that are computed at once: a CPU's stay in its cache, and an accelerator's take 256 MB.
+_CPU_DISTANCES, _DEVICE_DISTANCES = 2**20, 2**26
+_CPU_QUERIES, _DEVICE_QUERIES = 4, 64
 
 
 def small(images: torch.Tensor) -> torch.Tensor:
@@ -65,9 +64,11 @@ class NearestIndex:
         coarse = _centre(F.avg_pool2d(centres.view(len(images), -1, *self._size), self._cell).flatten(1))
         components = torch.linalg.eigh((coarse.T @ coarse).cpu().double()).eigenvectors[:, -_COMPONENTS:].float()
         self._centres = centres.to(device)
-        self._components = components.to(device)
+        # Centred kernels ignore a window's mean.
+        cells = (side // self._cell for side in self._size)
+        self._kernels = _centre(components.T).view(components.shape[1], -1, *cells).to(device)
         # The product of a row (-2 c, 1, |c|^2) and a window (w, |w|^2, 1) is their squared distance.
-        rows, squares, ones = _with_norms(coarse.to(device) @ self._components).tensor_split([-2, -1], dim=1)
+        rows, squares, ones = _with_norms((coarse @ components).to(device)).tensor_split([-2, -1], dim=1)
         self._coarse = torch.cat([-2 * rows, ones, squares], dim=1)
 
     def distances(self, queries: torch.Tensor) -> torch.Tensor:
@@ -78,55 +79,58 @@ class NearestIndex:
         """Find each query's nearest images; the pairs in `excluded`, bool (queries, images), are infinitely far."""
         device = self._centres.device
         images = _smooth(to_device(small(queries), device))
-        size = 1 if images.is_cpu else _DEVICE_QUERIES
+        # A square query has eight orientations.
+        distances = 8 * (2 * self._margin + 1) ** 2 * min(len(self._centres), _SHORTLIST)
+        size = min(_CPU_QUERIES, max(1, _CPU_DISTANCES // distances)) if images.is_cpu else _DEVICE_QUERIES
         found = []
         for start in range(0, len(images), size):
             batch = images[start : start + size]
             penalties = torch.zeros(len(batch), len(self._centres), device=device)
             if excluded is not None:
                 penalties.masked_fill_(to_device(excluded[start : start + size], device), torch.inf)
-            found.append(self._search_batch(_orientations(batch), penalties))
+            found.append(self._search_batch(batch, penalties))
         return Neighbours(*(torch.cat(parts) for parts in zip(*found, strict=True)))
 
-    def _search_batch(self, views: torch.Tensor, penalties: torch.Tensor) -> Neighbours:
-        """`views` is (orientations, queries, C, H, W); `penalties`, (queries, images), are added to the distances."""
-        indices = self._candidates(views, penalties)
+    def _search_batch(self, images: torch.Tensor, penalties: torch.Tensor) -> Neighbours:
+        """`images` is (queries, C, H, W); `penalties`, (queries, images), are added to the distances."""
+        indices = self._candidates(images, penalties)
         centres = self._centres[indices]
         queries, candidates, values = centres.shape
         # Each is (orientations, queries, candidates or 1, shifts, shifts).
         kernels = centres.view(queries * candidates, -1, *self._size)
-        products = F.conv2d(views.flatten(1, 2), kernels, groups=queries).unflatten(1, (queries, candidates))
-        means = _window_means(views, self._size)
-        variances = _window_means(views.square(), self._size) - means.square()
+        products = F.conv2d(_orientations(images).flatten(1, 2), kernels, groups=queries)
+        products = products.unflatten(1, (queries, candidates))
+        means = _window_means(images, self._size)
+        variances = _orientations(_window_means(images.square(), self._size) - means.square())
 
         # A centre has mean 0, so a window's mean drops out of the products.
         squares = (variances - 2 * products / values).amin(dim=(0, 3, 4)) + centres.square().mean(dim=2)
         distances, order = torch.sort(squares.clamp(min=0).sqrt() + penalties.gather(1, indices))
         return Neighbours(distances, indices.gather(1, order))
 
-    def _candidates(self, views: torch.Tensor, penalties: torch.Tensor) -> torch.Tensor:
+    def _candidates(self, images: torch.Tensor, penalties: torch.Tensor) -> torch.Tensor:
         """Return the indices of the images that are nearest to a query's coarse windows: (queries, candidates)."""
-        windows = self._coarse_windows(views)
+        windows = self._coarse_windows(images)
+        if len(self._coarse) <= _SHORTLIST:
+            return _lowest((windows.flatten(1, 3) @ self._coarse.T).amin(dim=1) + penalties, CANDIDATES)
+
         # An error of a pixel must be small beside a cell.
         step = _SHIFT_STEP if self._cell >= _SHIFT_STEP else 1
         start = self._margin % step
         sparse = windows[:, :, start::step, start::step].flatten(1, 3)
-        block = _CPU_BLOCK if views.is_cpu else _DEVICE_DISTANCES // sparse.shape[:2].numel()
-        squares = torch.cat([(sparse @ images.T).amin(dim=1) for images in self._coarse.split(block)], dim=1)
+        block = max(1, (_CPU_DISTANCES if images.is_cpu else _DEVICE_DISTANCES) // sparse.shape[:2].numel())
+        squares = torch.cat([(sparse @ rows.T).amin(dim=1) for rows in self._coarse.split(block)], dim=1)
         shortlist = _lowest(squares + penalties, _SHORTLIST)
 
         squares = (windows.flatten(1, 3) @ self._coarse[shortlist].mT).amin(dim=1)
         return shortlist.gather(1, _lowest(squares + penalties.gather(1, shortlist), CANDIDATES))
 
-    def _coarse_windows(self, views: torch.Tensor) -> torch.Tensor:
+    def _coarse_windows(self, images: torch.Tensor) -> torch.Tensor:
         """Return (queries, orientations, shifts, shifts, components + 2)."""
-        cell, shifts = self._cell, 2 * self._margin + 1
-        rows, columns = (side // cell for side in self._size)
-        # All views are channels of one image, because CUDA unfolds one image at a time.
-        planes = views[..., : rows * cell + shifts - 1, : columns * cell + shifts - 1].flatten(0, 2)
-        windows = F.unfold(F.avg_pool2d(planes, cell, stride=1), (rows, columns), dilation=cell)
-        windows = windows.view(*views.shape[:2], -1, shifts, shifts).permute(1, 0, 3, 4, 2)
-        return _with_norms(_centre(windows.contiguous()) @ self._components)
+        shifts = 2 * self._margin + 1
+        views = _orientations(F.avg_pool2d(images, self._cell, stride=1))
+        windows = F.conv2d(views.flatten(0, 1), self._kernels, dilation=self._cell)[..., :shifts, :shifts]
+        return _with_norms(windows.unflatten(0, views.shape[:2]).permute(1, 0, 3, 4, 2))
 
 
 def _with_norms(rows: torch.Tensor) -> torch.Tensor:
@@ -151,9 +155,9 @@ def _orientations(images: torch.Tensor) -> torch.Tensor:
     return torch.cat([flips, flips.transpose(3, 4)]) if images.shape[2] == images.shape[3] else flips
 
 
-def _window_means(views: torch.Tensor, size: tuple[int, int]) -> torch.Tensor:
-    rows = views.mean(dim=2, keepdim=True).unfold(3, size[0], 1).mean(dim=-1)
-    return rows.unfold(4, size[1], 1).mean(dim=-1)
+def _window_means(images: torch.Tensor, size: tuple[int, int]) -> torch.Tensor:
+    rows = images.mean(dim=1, keepdim=True).unfold(2, size[0], 1).mean(dim=-1)
+    return rows.unfold(3, size[1], 1).mean(dim=-1)
 
 
 def _centre(rows: torch.Tensor) -> torch.Tensor:
