@@ -7,6 +7,7 @@ Sources: Balle and Wang, "Improving the Gaussian Mechanism for Differential Priv
 and Su, "Gaussian Differential Privacy" (2022).
 """
 
+import functools
 import math
 from collections.abc import Callable
 
@@ -43,6 +44,7 @@ def epsilon_of(mu: ArrayLike, delta: float) -> np.ndarray:
     return result
 
 
+@functools.lru_cache
 def mu_of(epsilon: float, delta: float) -> float:
     """The largest mu with this epsilon > 0 at `delta`, 0 < delta < 1."""
     upper = 1.0
