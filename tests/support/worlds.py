@@ -249,6 +249,8 @@ class World:
         calls.stand_in(datasets.dataset, "dataset", lambda data: DataSet(read, "two parts", "8 bits"))
         calls.stand_in(setup.pick_device, "pick_device", lambda name, place: DEVICE)
         calls.stand_in(feature_classifier.load_or_train, "obtain", lambda train: FeatureNetwork())
+        # The search for copies has no setting, and would take most of the time.
+        patch.setattr("degan.metrics.evaluate.Evaluator.copy_check", None)
         # Threads may not install signal handlers.
         patch.setattr(Signals, "install", lambda signals, may_stop_others: None)
         keep_in_step(patch, workers)
