@@ -23,12 +23,13 @@ from peers.errors import NotReportedError
 from peers.vectors.pool import POOL
 from tests.support import commands, forks, product, servers, share, wheels
 
-pytest_plugins = ["tests.support.promises", "tests.support.hang_watches"]
+pytest_plugins = ["tests.support.promises", "tests.support.tiers", "tests.support.hang_watches"]
 
 # These take minutes each. They run first, so that no core is idle while the last of them ends.
 LONGEST = (
     *("tests/docs/test_blocks.py", "tests/test_readme.py", "tests/degan/test_learning.py", "tests/chaos/"),
-    *("tests/test_packaging.py", "tests/test_task_examples.py"),
+    *("tests/test_packaging.py", "tests/test_task_examples.py", "tests/simulator/test_simulator.py"),
+    "tests/wiring/test_pairs.py",
 )
 IS_XDIST_WORKER = "PYTEST_XDIST_WORKER" in os.environ
 

@@ -113,6 +113,7 @@ def project(folder: Path, layout: str = FILES, text: str = "X = 5") -> Path:
     return folder
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("layout", [FILES, PACKAGES])
 @pytest.mark.parametrize(
     "order",
@@ -231,6 +232,7 @@ def test_every_command_works_in_an_empty_folder(installed, tmp_path):
         page.terminate()
 
 
+@pytest.mark.release
 def test_the_examples_for_the_command_line_work_in_an_empty_folder(installed, tmp_path):
     examples = tmp_path / "examples"
     run(installed / "degan", "examples", cwd=tmp_path)

@@ -122,6 +122,7 @@ class Ending(nn.Linear):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize(
     ("changed", "line"),
     [

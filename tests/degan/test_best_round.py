@@ -89,6 +89,7 @@ def level(run, worker, best=False):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode["name"])
 def test_all_workers_keep_the_round_that_is_best_on_all_validation_cases(mode, tmp_path):
     # The weighted mean of the targets is 4; the mean of the sites is 6, and no site has its best at either.
@@ -102,6 +103,7 @@ def test_all_workers_keep_the_round_that_is_best_on_all_validation_cases(mode, t
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("mode", [*MODES, {"name": "local"}], ids=lambda mode: mode["name"])
 def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(mode, tmp_path):
     for resume in (False, True):
@@ -118,6 +120,7 @@ def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(m
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode["name"])
 def test_a_target_ends_all_workers_by_the_pooled_validation_metric(mode, tmp_path):
     # The pooled errors of the steps 3 to 5 are 7, 4 and 3. One site alone reaches 4.5 at step 2, the other at step 6.

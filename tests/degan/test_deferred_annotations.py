@@ -179,6 +179,7 @@ def test_a_network_with_a_decorator_is_written(tmp_path, ending):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("role", ["classifier", "model"])
 def test_a_run_trains_predicts_and_exports(tmp_path, role):
     # An export turns the annotations into text, so each case has its own class.

@@ -58,6 +58,7 @@ def results_of(settings, out):
     return [load_file(file) for file in files]
 
 
+@pytest.mark.cases_in_ci(5)
 @pytest.mark.parametrize("name", MODES)
 @on_device
 def test_each_mode_gives_the_weights_of_the_cpu(device, name, tmp_path):
@@ -96,6 +97,7 @@ def counts_of_a_round(device, folder, *changes):
     return tuple(found[1][name] - found[0][name] for name in ("wait", "bytes_to_device", "bytes_to_host"))
 
 
+@pytest.mark.cases_in_ci(4)
 @pytest.mark.parametrize("mode", ROUNDS, ids=lambda mode: mode[7:-1].partition(",")[0])
 @on_device
 def test_a_round_waits_once_in_each_step_and_for_each_vector_that_leaves(device, mode, tmp_path):
@@ -327,6 +329,7 @@ def trained(folder, experiment, *changes):
     return degan.train(degan.settings.parse(degan.settings.dump(settings)), out=folder, processes=False).folder
 
 
+@pytest.mark.release
 @on_device
 def test_one_shot_and_distill_give_the_student_of_the_cpu(device, tmp_path):
     student = "{epochs: 1, epoch_steps: 2, batch: 8, first_batches: 1, new_batches: 1}"

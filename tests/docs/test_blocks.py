@@ -56,6 +56,7 @@ AT_RELEASE = (
     "docs/predict.md",
     "docs/projecting.md",
     "docs/results.md",
+    "docs/resuming.md",
 )
 FENCED = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 ELSEWHERE = re.compile(r"# (On |In a clone|Needs )")
@@ -243,6 +244,7 @@ def test_the_urls_of_a_page_have_the_password_of_its_redis(page):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize(
     "markdown",
     [

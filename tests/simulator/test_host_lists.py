@@ -203,6 +203,7 @@ def shown_step(host):
     return next(one["step"] for one in workers if f"w{one['worker']}" == host.home.name)
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_run_outlives_any_change_of_its_hosts(tmp_path, seed):
     def story(run):
@@ -254,6 +255,7 @@ def test_a_run_outlives_any_change_of_its_hosts(tmp_path, seed):
     ByHand(story, seed).run(tmp_path)
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     ("dies_at", "extension", "options"),
     [

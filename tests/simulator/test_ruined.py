@@ -30,6 +30,7 @@ def are_sound(hosts):
     return all(host.outcome == "finished" and np.abs(host.weights).max() < MAX_WEIGHT for host in hosts)
 
 
+@pytest.mark.cases_in_ci(9)
 @with_both_kinds
 @pytest.mark.parametrize("options", [*LOOPS, STREAM, LEADER, GRADIENTS], ids=str)
 def test_more_work_wins_no_contest_with_ruined_weights(options, kind):

@@ -13,6 +13,7 @@ from tests.simulator.churn import churn, goodput
 from tests.simulator.ledger import COMMON
 from tests.simulator.scenario import PASS_S, Fault, Scenario, draw, draw_all, draw_basic, draw_shipped
 from tests.simulator.simulation import Simulation, ViolationError
+from tests.support.tiers import release_except
 
 STREAM = {"parts": 2, "slack": 2, "seconds": PASS_S}
 # Seeds of `draw`, `draw_basic` and `draw_shipped` that have found a bug.
@@ -32,13 +33,14 @@ def simulated(route, step_s, *faults, last_round=None, size=12, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(64), *FOUND])
+@pytest.mark.parametrize("seed", [*release_except(range(64), *range(24)), *FOUND])
 def test_the_invariants_hold(seed):
     for scenario in draw_all(seed):
         Simulation(scenario).run()
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(12)
 @pytest.mark.parametrize(("seed", "name"), [*((seed, None) for seed in range(30)), *SHIPPED])
 def test_the_shipped_exchanges_keep_the_invariants(seed, name):
     Simulation(draw_shipped(seed, name)).run()

@@ -34,6 +34,7 @@ def simulated(mode, *faults, folder=None, step_s=(0.5, 0.5, 0.5), last_round=25,
     return Simulation(scenario).run(folder).hosts
 
 
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize(
     ("mode", "at_s"),
     [
@@ -168,6 +169,7 @@ class Unfreezing(Simulation):
         host.drift = 1.5
 
 
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize("mode", [STREAM, STREAM | REDUCED, LEADER, LEADER | REDUCED, WEIGHTS, GOSSIP])
 def test_only_a_limit_that_the_user_has_set_leaves_out_an_update_as_large_as_the_weights(mode):
     def run(**bus):

@@ -14,10 +14,15 @@ from tests.support.tiers import release_except
 ROOT = Path(__file__).parents[2]
 SUITE = """
 import pytest
-from tests.support.tiers import release_except
+from tests.support.tiers import at_release, release_except
 
 @pytest.mark.parametrize("size", release_except(["small", "large"], "small"))
 def test_named(size): pass
+
+@pytest.mark.cases_in_ci(3)
+@pytest.mark.parametrize("mode", [at_release("z"), "a", "b", "c"])
+@pytest.mark.parametrize("seed", [0, 1])
+def test_crossed(seed, mode): pass
 
 @pytest.mark.release
 def test_whole(): pass
@@ -27,11 +32,12 @@ def test_other(): pytest.skip()
 """
 
 
-def run(folder: Path, *promised: str) -> str:
+def run(folder: Path, *promised: str, tier: str = "not release") -> str:
     (folder / "test_suite.py").write_text(SUITE)
     (folder / promises.LIST).parent.mkdir()
     (folder / promises.LIST).write_text("\n".join(f"test_suite.py::test_{name}" for name in promised))
-    command = [sys.executable, "-m", "pytest", "-p", "tests.support.promises", "-q", "-rp", "-m", "not release"]
+    plugins = "-p", "tests.support.promises", "-p", "tests.support.tiers"
+    command = [sys.executable, "-m", "pytest", *plugins, "-q", "-rp", "-m", tier]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True).stdout
 
@@ -42,7 +48,7 @@ def test_a_case_that_ci_keeps_cannot_disappear_unnoticed():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["named[large]", "named[renamed]", "whole"])
+@pytest.mark.parametrize("name", ["named[large]", "named[renamed]", "crossed[0-c]", "whole"])
 def test_the_test_of_a_promise_cannot_leave_ci(tmp_path, name):
     output = run(tmp_path, "named", name)
     assert f"CI does not run test_suite.py::test_{name};" in output and "passed" not in output
@@ -59,4 +65,12 @@ def test_the_test_of_a_promise_cannot_be_renamed(tmp_path):
 def test_a_run_names_a_skipped_promise(tmp_path):
     output = run(tmp_path, "promised", "named")
     assert re.findall(r"not tested: (\S+)", output) == ["test_suite.py::test_promised"]
-    assert re.findall(r"PASSED (\S+)", output) == ["test_suite.py::test_named[small]"]
+    assert re.findall(r"PASSED (\S+named\S+)", output) == ["test_suite.py::test_named[small]"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("tier", "cases"), [("not release", {"0-a", "0-b", "1-c"}), ("release", {"0-z", "1-z", "0-c", "1-a", "1-b"})]
+)
+def test_ci_runs_cases_with_all_values_and_the_release_tier_runs_the_others(tmp_path, tier, cases):
+    assert set(re.findall(r"PASSED \S+crossed\[(\S+)]", run(tmp_path, tier=tier))) == cases

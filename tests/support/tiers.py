@@ -1,4 +1,7 @@
-"""Marks single cases of a test for the release tier. `pyproject.toml` defines the tiers' markers."""
+"""Marks single cases of a test for the release tier. `pyproject.toml` defines the tiers' markers.
+
+As a pytest plugin it applies the marker `cases_in_ci(N)`.
+"""
 
 import pytest
 
@@ -19,3 +22,31 @@ def release_except(cases, *in_ci):
 
 def at_release(*values):
     return pytest.param(*values, marks=pytest.mark.release)
+
+
+def most_varied(cases: list[dict], count: int) -> list[int]:
+    """The positions of `count` cases. Each adds the most new values, and is otherwise farthest from those before it."""
+    values = [{(name, repr(value)) for name, value in case.items()} for case in cases]
+    chosen, seen = [0], values[0]
+
+    def novelty(position: int) -> tuple[int, int]:
+        return len(values[position] - seen), min(abs(position - one) for one in chosen)
+
+    while len(chosen) < min(count, len(cases)):
+        chosen.append(max(range(len(cases)), key=novelty))
+        seen = seen | values[chosen[-1]]
+    return chosen
+
+
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_pycollect_makeitem():
+    """Mark the cases before `tests.support.promises` checks them, and before the command line selects some."""
+    made = yield
+    cases = [one for one in made if not one.get_closest_marker("release")] if isinstance(made, list) else []
+    marker = cases[0].get_closest_marker("cases_in_ci") if cases else None
+    if marker is not None:
+        chosen = most_varied([case.callspec.params for case in cases], *marker.args)
+        for position, case in enumerate(cases):
+            if position not in chosen:
+                case.add_marker("release")
+    return made

@@ -304,6 +304,7 @@ def test_light_imports_load_no_torch():
     assert ended.stdout == "False\n", ended.stderr
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("words", ["degan", "launch", "degan.worker", "degan generate"])
 def test_help_is_there_without_torch(words):
     ended = subprocess.run(

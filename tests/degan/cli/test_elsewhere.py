@@ -61,6 +61,7 @@ def measured(run, capsys, *words):
     return {line["metric"]: line for line in map(json.loads, capsys.readouterr().out.splitlines())}
 
 
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize("parts", [[""], ["test"], ["train", "valid", "test"]])
 @pytest.mark.parametrize("classes", [tuple(SHADES), ("rare", "normal")])
 def test_all_images_of_another_hospital_are_measured_by_their_class_names(run, parts, classes, tmp_path, capsys):

@@ -198,6 +198,7 @@ def trained(role, data, out, steps=1, **more):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("role", ["model", "classifier"])
 def test_a_warm_start_tests_on_nothing_that_was_trained_on(role, tmp_path):
     whole, start = TensorDataset(INPUTS, LABELS), {"init_from": str(tmp_path / "first")}

@@ -118,6 +118,7 @@ def assert_pairs(out, drawn):
     return pairs[:56:7, :56:7]
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("pixels_only", [True, False])
 def test_own_samples_are_recovered_with_their_classes(custom, resnet, pixels_only):
     own = custom.generate(seeds="1-7")
@@ -235,6 +236,7 @@ class Centre(nn.Module):
         return hidden - hidden.mean(dim=0)
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("layer", [Noise, Centre])
 def test_a_generator_with_noise_or_batch_statistics_is_inverted_as_generate_runs_it(layer, tmp_path):
     run = trained(tmp_path, lambda: Generator(layer))

@@ -375,6 +375,7 @@ class Hub(MemoryHub):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(6)
 @pytest.mark.parametrize(("name", "fault", "place"), cases(AT_THE_END))
 def test_the_end_is_made_of_those_that_came(name, fault, place, monkeypatch, tmp_path):
     kind = class_of(name)
@@ -473,6 +474,7 @@ def test_the_end_is_made_of_those_that_came(name, fault, place, monkeypatch, tmp
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     "mode",
     [

@@ -51,6 +51,7 @@ def figures_of(request):
     return functools.cache(lambda name: likeness.of_values(comparison.measure([sets[name]])))
 
 
+@pytest.mark.release
 def test_other_real_images_pass_every_figure(figures_of):
     figures = figures_of("real")
     assert min(figures.proximity.value, figures.proximity.real) > 0.8 and not figures.sentence

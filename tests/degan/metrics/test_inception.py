@@ -132,7 +132,7 @@ def experiment(name):
     return Experiment(name="try", data=Data(name=name), model=Mlp(image_size=8), run=Run(evaluate_samples=4))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_inception_metrics_follow_those_of_the_classifier(inception, cache, file, monkeypatch):
     # There are few images because Inception is slow.
     digits = {part: load(Data(name="digits"), 8, part) for part in ("train", "test")}

@@ -177,6 +177,7 @@ def test_the_evaluator_matches_the_classes_that_a_generator_draws_and_ranks_by_t
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(("mode", "evaluators"), [("partial_exchange", {0}), ("local", {0, 1})])
 def test_one_worker_evaluates_a_shared_model(tmp_path, monkeypatch, mode, evaluators):
     monkeypatch.setattr(evaluate, "Dinov2", lambda device, side: Pixels())

@@ -126,6 +126,7 @@ def test_optional_labels_keep_the_tensors_of_stored_runs_and_are_named(caplog):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     ("generator", "discriminator", "inputs"),
     [

@@ -209,6 +209,7 @@ def test_the_class_gain_is_a_factor_on_the_rows_of_the_classes():
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(("before", "after"), [(10, 1), (1, 10)])
 def test_a_warm_start_with_another_class_gain_keeps_the_samples(tmp_path, caplog, before, after):
     run, alone = tmp_path / "run", {"conditional": True, "peers": 1, "mode": {"name": "local"}}
@@ -263,6 +264,7 @@ def test_kept_and_shared_features_give_the_gradient_of_plain_passes(monkeypatch)
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize(
     ("size", "channels", "more"),
     [
@@ -347,6 +349,7 @@ def test_the_settings_shape_the_networks():
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     "mode",
     [

@@ -66,6 +66,7 @@ def test_the_route_changes_no_weight(mode, networks, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     "mode",
     [

@@ -159,6 +159,7 @@ def test_the_neighbours_are_at_the_sides_of_a_cell():
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     "mode",
     [

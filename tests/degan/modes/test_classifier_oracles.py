@@ -55,6 +55,7 @@ def assert_same(one, other, but=()):
             assert torch.equal(found[name], expected[name]), name
 
 
+@pytest.mark.cases_in_ci(9)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     "block",
@@ -156,6 +157,7 @@ def test_a_leader_that_does_not_train_shows_the_mean_of_the_members_losses():
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(4)
 @pytest.mark.parametrize(
     "mode",
     [

@@ -71,6 +71,7 @@ def test_one_worker_trains_as_if_it_were_alone(order, model):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize("state", ["keep", "reset", "average"])
 @pytest.mark.parametrize("backend", ["memory", "redis"])
 def test_a_round_is_the_weighted_mean_of_what_the_workers_made_of_the_model(request, state, backend):

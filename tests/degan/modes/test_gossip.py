@@ -23,6 +23,7 @@ SEEDED = {"std": 0.5, "seed": 3}
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(6)
 @pytest.mark.parametrize("codec", ["raw", "float16", "bfloat16", "int8"])
 @pytest.mark.parametrize("graph", [RING, STAR, {"kind": "regular", "degree": 3, "dynamic": True}], ids=str)
 def test_the_mean_of_all_workers_stays_where_it_is(graph, codec):
@@ -65,6 +66,7 @@ def test_chebyshev_is_the_polynomial_of_the_graphs_weights(graph):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -203,6 +205,7 @@ def test_every_setting_of_a_graph_makes_the_graph(path, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("kind", ["gaussian", "muffliato", "zip", "anticorrelated"])
 def test_every_setting_of_a_noise_makes_the_noise(kind):
     def trained(**noise):

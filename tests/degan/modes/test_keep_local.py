@@ -100,6 +100,7 @@ def named(mode):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("mode", AVERAGING, ids=named)
 def test_local_tensors_differ_between_workers_and_the_arena_has_the_same(mode, tmp_path):
     settings = experiment(mode, PRIVATE, checkpoint_every=3)
@@ -115,6 +116,7 @@ def test_local_tensors_differ_between_workers_and_the_arena_has_the_same(mode, t
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize("networks", [GAN, PRIVATE], ids=["shared", "local"])
 @pytest.mark.parametrize("mode", AVERAGING, ids=named)
 def test_drawing_and_checkpointing_change_nothing(mode, networks, tmp_path):
@@ -123,6 +125,7 @@ def test_drawing_and_checkpointing_change_nothing(mode, networks, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize("pattern", ["generator", "*.running_*"])
 @pytest.mark.parametrize("mode", [PARAMETERS, FEDERATED, GOSSIP, {"name": "parallel_sgd"}], ids=named)
 def test_a_whole_generator_or_only_statistics_may_be_local(mode, pattern):

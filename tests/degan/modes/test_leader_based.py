@@ -427,6 +427,7 @@ def test_models_are_kept_as_long_as_somebody_may_read_them():
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     ("mode", "copies"), [({}, 1), ({"cohort": 2, "leaders": 1}, 3), ({"name": "diloco"}, 4), ({"codec": "float16"}, 1)]
 )

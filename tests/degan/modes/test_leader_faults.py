@@ -69,6 +69,7 @@ def test_a_member_that_dies_is_missing_from_its_round_only_and_returns(make, tmp
     assert last(run, 0)["void_rounds"] == 0
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("killed_after", [7, STEPS - 1])
 def test_the_only_leader_returns_and_leads_on(make, killed_after):
     run = make((*FEDERATED, "mode.leaders=1", "run.checkpoint_every=3"))
@@ -85,6 +86,7 @@ def test_the_only_leader_returns_and_leads_on(make, killed_after):
     ], "its own checkpoints are still there"
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     "extra",
     [(), ("mode.sampling=balanced", "mode.weighting=kl", "mode.cohort=2")],

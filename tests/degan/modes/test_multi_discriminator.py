@@ -41,6 +41,7 @@ def buses(request):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(4)
 @pytest.mark.parametrize(
     ("model", "steps_of_d", "loss"),
     [
@@ -160,6 +161,7 @@ def spy_on_swaps(sent):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("has_moments", [True, False])
 def test_a_swap_moves_every_discriminator(buses, has_moments):
     workers, sent = 4, {}
@@ -177,6 +179,7 @@ def test_a_swap_moves_every_discriminator(buses, has_moments):
     assert [mode.stats()["swaps"] for mode in fleet.modes] == [1] * workers
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("silent", [0, 1])
 @pytest.mark.slow
 def test_a_worker_that_gets_none_keeps_its_own_and_the_run_goes_on(buses, silent):

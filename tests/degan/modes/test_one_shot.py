@@ -165,6 +165,7 @@ def alone(tmp_path_factory):
     return files(out)
 
 
+@pytest.mark.release
 def test_students_share_the_work_and_end_as_each_would_alone(alone, tmp_path, made, monkeypatch):
     # A student that begins before the others would rightly make their batches too.
     all_begin, make = threading.Barrier(3), Inverter.make

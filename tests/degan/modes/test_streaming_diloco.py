@@ -28,6 +28,7 @@ ROUTES = pytest.mark.parametrize("route", [{}, REDUCED], ids=["direct", "all_red
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @ROUTES
 @pytest.mark.parametrize("networks", [CLASSIFIER, GAN], ids=["classifier", "gan"])
 def test_one_part_without_slack_equals_diloco(networks, route, tmp_path):
@@ -44,6 +45,7 @@ def test_one_part_without_slack_equals_diloco(networks, route, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @ROUTES
 def test_all_workers_end_alike_and_a_resumed_run_too(route, tmp_path):
     settings = experiment(STREAM | route | {"parts": 2, "codec": "int8"}, GAN, run=RUN | {"checkpoint_every": 3})

@@ -214,7 +214,7 @@ def test_a_joiner_ends_the_warm_start_with_the_others(route, tmp_path):
         assert not lines[-1]["banned"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_reconstruction_teaches_the_classes_in_a_few_batches():
     def error(**more):
         optimiser = {"generator_lr": 5e-3, "ema_decay": 0.5}

@@ -19,6 +19,7 @@ POINTS = {"data": {"name": "gaussian-ring"}, "dataset": images(kind=None)}
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(6)
 @pytest.mark.parametrize("name", MACHINES)
 @pytest.mark.parametrize("kind", ["photos", "drawings"])
 def test_every_plan_uses_the_machine_and_partitions_and_a_longer_one_is_larger(name, kind):

@@ -113,7 +113,7 @@ def test_the_machine_has_the_devices_that_the_run_will_use(monkeypatch, kind, op
     assert (machine.device, machine.gpus, machine.unused_device) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @on_device
 def test_a_plan_is_timed_on_the_device(device, monkeypatch):
     monkeypatch.setattr("degan.planning.survey.missing_weights", lambda *words: {pretrained.DINOV2: "offline"})
@@ -134,6 +134,7 @@ def test_a_time_is_that_of_the_workers_threads_unless_other_programs_stall_them(
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(4)
 @pytest.mark.parametrize("suffix", ["jpg", "png", "npz"])
 @pytest.mark.parametrize(("marked", "channels"), [(None, 1), (37, 3), (85, 3)])
 def test_rgb_scans_train_in_grey_unless_one_has_colour(two_classes, tmp_path, suffix, marked, channels):

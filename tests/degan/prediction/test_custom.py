@@ -96,6 +96,7 @@ def test_outputs_of_other_lengths_and_further_outputs_are_kept(tmp_path):
         assert found["outputs_twice/1"].tolist() == [[2]] * 5
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     ("last", "ending"), [(nn.Softmax(1), ".onnx"), (nn.Sigmoid(), ".onnx"), (nn.LogSoftmax(1), ".pt2")], ids=str
 )

@@ -39,6 +39,7 @@ def share_in(doubt):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     ("events", "patients"), [(1, 2), at_release(1, 5), at_release(1, 40), (3, 40), at_release(12, 40)]
 )

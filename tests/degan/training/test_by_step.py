@@ -179,6 +179,7 @@ def weights_at(out, step):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("exchange", ["shared_update_parts", "gradient_parts"])
 def test_a_long_run_begins_as_a_short_one_bitwise(tmp_path, exchange):
     for steps, planned in ((8, 8), (12, 100_000)):

@@ -134,6 +134,7 @@ OPTIONS["augmentation"]["regularisation.augment_target"] = 0.001
 IN_CI = ("photos with classes", "local discriminator", "accumulation", "float16")
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     "name", [pytest.param(one, marks=() if one in IN_CI else pytest.mark.release) for one in OPTIONS]
 )
@@ -203,6 +204,7 @@ def test_a_diverged_training_stops(device):
         Trainer(SMALL, device).steps(60, is_broken=True)
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     "change",
     ["join", "resume", *(pytest.param(one, marks=pytest.mark.release) for one in ("reset", "shard", "callback"))],
@@ -233,6 +235,7 @@ def test_replays_follow_a_state_that_was_replaced(device, change):
     both_ways(SMALL | SOAP | CLASSES | {"regularisation.warm_start": 0}, device, train)
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     "mode",
     [

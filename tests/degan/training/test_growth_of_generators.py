@@ -67,6 +67,7 @@ def enlarged(images, size):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(5)
 @pytest.mark.parametrize("classes", ["", "abc"])
 @pytest.mark.parametrize(
     ("model", "change"),

@@ -99,6 +99,7 @@ def test_a_frozen_base_in_16_bits_is_evaluated_under_autocast():
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")
 @pytest.mark.parametrize("is_in_place", [False, True])
 def test_a_compiled_network_computes_in_bfloat16(is_in_place):

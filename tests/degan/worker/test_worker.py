@@ -344,6 +344,7 @@ def test_a_peer_that_does_not_come(run, tmp_path, redis_url):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     "same_folder",
     [pytest.param(True, id="same folder"), pytest.param(False, id="another folder")],
@@ -369,6 +370,7 @@ def test_a_folder_in_use_names_the_host_of_the_worker_there(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     ("same_folder", "is_frozen"),
     [

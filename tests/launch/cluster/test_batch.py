@@ -112,6 +112,7 @@ def test_the_redis_of_a_task_stays_until_the_others_have_ended(job):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(("name", "requeues"), [("SIGUSR1", 1), ("SIGTERM", 0)])
 def test_only_the_notice_requeues_a_job_and_once(job, name, requeues):
     job.start()
@@ -120,6 +121,7 @@ def test_only_the_notice_requeues_a_job_and_once(job, name, requeues):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(("end", "code"), [("0 stopped", 0), ("2 failed", 2), ("3 failed", 3)])
 def test_a_worker_that_ends_by_itself_is_not_requeued(job, end, code):
     job.start(workers=1)
@@ -128,6 +130,7 @@ def test_a_worker_that_ends_by_itself_is_not_requeued(job, end, code):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("stops_alone", [False, True])
 def test_a_job_with_a_killed_worker_is_requeued(job, stops_alone):
     job.start()
@@ -141,6 +144,7 @@ def test_a_job_with_a_killed_worker_is_requeued(job, stops_alone):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(("mode", "survivor"), [("partial_exchange", (200, 390)), ("gossip", (400, 600))])
 def test_the_work_after_a_workers_death_is_kept(job, mode, survivor):
     job.write("run/experiment.yaml", degan.settings.dump(degan.settings.load("smoke", ["peers=2"])))
@@ -163,6 +167,7 @@ def test_a_long_pass_is_requeued_just_before_the_time_limit(job):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(("squeue", "requeues"), [("echo 1:55", 0), ("exit 1", 1)])
 def test_sigterm_after_the_notice_is_a_cancellation_if_time_is_known_to_be_left(job, squeue, requeues):
     job.write("run/w0/long")

@@ -80,7 +80,7 @@ def test_each_worker_has_gpus_of_its_own_and_one_builds_the_image(tmp_path):
     assert [devices(one) for one in workers] == [["0", "1"], ["2", "3"], ["4", "5"]]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_packages_are_a_whole_degan(tmp_path):
     assert write(tmp_path / "run") == 0
     with tarfile.open(tmp_path / "run" / "degan.tar.gz") as archive:

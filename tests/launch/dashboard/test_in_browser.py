@@ -149,6 +149,7 @@ def test_a_death_reaches_every_section_although_no_file_changes(page, served):
         assert "worker 1 has ended" in page.inner_text("#faults") and "died" in page.inner_text("#workers")
 
 
+@pytest.mark.release
 def test_a_run_on_three_hosts_is_followed_until_they_are_lost(page, tmp_path):
     with redis_server() as first, redis_server() as second, contextlib.ExitStack() as last_host:
         urls = [first, second, last_host.enter_context(redis_server())]

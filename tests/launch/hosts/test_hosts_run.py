@@ -165,6 +165,7 @@ def test_minutes_extend_a_run_on_its_hosts(launch):
     assert code == 0 and degan.settings.load(launch.folder / "run" / "experiment.yaml").run.minutes == 7, text
 
 
+@pytest.mark.release
 def test_a_refused_resume_leaves_the_run_with_its_settings(launch):
     assert launch.run("stop")[0] == 130
     code, text = launch.run("fail", "run", "--resume", "--set", "data.root=other")
@@ -175,6 +176,7 @@ def test_a_refused_resume_leaves_the_run_with_its_settings(launch):
     )
 
 
+@pytest.mark.release
 @needs_tls
 def test_a_run_without_encryption_resumes_with_it_and_then_with_new_secrets(launch):
     code, text = launch.run("stop", "smoke", "--encryption", "off")

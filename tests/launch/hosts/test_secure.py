@@ -48,6 +48,7 @@ def workers(tmp_path):
         incarnation.kill()
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -378,6 +379,7 @@ def test_a_worker_without_access_ends_with_one_line(tmp_path, workers):
     assert "Traceback" not in incarnation.text
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("kind", ["none", "another"])
 def test_workers_of_different_run_keys_end_at_once_with_the_reason(tmp_path, workers, kind):
     made = secure_folder(tmp_path, f"key-{kind}", 2)

@@ -280,6 +280,7 @@ def test_kill_9_of_the_launcher_leaves_no_child_and_no_socket(launch, tmp_path, 
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(3)
 @linux
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 def test_workers_stop_together_when_asked(launch, tmp_path, way, number, code):
@@ -296,6 +297,7 @@ def test_workers_stop_together_when_asked(launch, tmp_path, way, number, code):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 def test_a_second_ctrl_c_kills_at_once(launch):
     run = launch(todo={"0": "deaf", "1": "deaf"})
     run.until("w0 training", "w1 training")
@@ -307,6 +309,7 @@ def test_a_second_ctrl_c_kills_at_once(launch):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 def test_ctrl_c_before_a_worker_listens_asks_each_by_itself(launch, tmp_path):
     run = launch(todo={"0": "wait", "1": "late"})
     run.until("w0 training", "w1 training")
@@ -317,6 +320,7 @@ def test_ctrl_c_before_a_worker_listens_asks_each_by_itself(launch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 def test_ctrl_c_while_preparing_leaves_nothing(launch, tmp_path):
     run = launch(todo={"prepare": "wait"})
     run.until("downloading")
@@ -326,6 +330,7 @@ def test_ctrl_c_while_preparing_leaves_nothing(launch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 def test_a_killed_worker_is_reported_and_the_others_go_on(launch, tmp_path):
     run = launch(todo={"0": "wait", "1": "wait"})
     run.until("w0 training", "w1 training")
@@ -341,6 +346,7 @@ def test_a_killed_worker_is_reported_and_the_others_go_on(launch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @linux
 def test_servers_stay_up_for_a_worker_restarted_by_hand(launch, tmp_path):
     run = launch(todo={"0": "wait", "1": "wait"})
@@ -365,6 +371,7 @@ def test_servers_stay_up_for_a_worker_restarted_by_hand(launch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("code", [1, 2])
 def test_a_failing_worker_stops_all_and_is_shown_last(launch, tmp_path, code):
     run = launch(todo={"0": "wait", "1": f"exit {code}"})
@@ -431,6 +438,7 @@ def test_a_second_start_is_refused_and_leaves_the_first_alone(launch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @linux
 def test_the_folder_of_a_killed_launcher_is_free_at_once(launch):
     first = launch(todo={"0": "wait", "1": "deaf"})
@@ -469,6 +477,7 @@ def test_missing_data_leaves_a_folder_as_it_was(launch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 def test_refusals(launch, tmp_path):
     refused(launch("--set", "mode.slak=2"), "did you mean 'slack'?")
     refused(launch("--port", "65535"), "expected 2 ports between 1 and 65535")
@@ -481,6 +490,7 @@ def test_refusals(launch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 def test_an_existing_run_is_refused_and_resumed(launch, tmp_path):
     assert launch().end() == 0
     before = (tmp_path / "run/experiment.yaml").read_bytes()

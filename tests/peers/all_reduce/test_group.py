@@ -158,6 +158,7 @@ WRITES = 11
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(12)
 @pytest.mark.parametrize("loses_node", [False, True])
 @pytest.mark.parametrize("write", range(WRITES + 1))
 def test_the_survivors_of_a_death_at_any_write_get_equal_results(write, loses_node):

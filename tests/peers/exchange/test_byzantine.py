@@ -73,6 +73,7 @@ rules = pytest.mark.parametrize(
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(4)
 @pytest.mark.parametrize("exchange", ["parameters", "gradients"])
 @pytest.mark.parametrize("rule", robust.RULES)
 def test_one_byzantine_worker_of_five_costs_at_most_a_quarter(exchange, rule):
@@ -125,6 +126,7 @@ def test_replicas_that_exchange_gradients_stay_alike(rule, codec):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize("exchange", ["parameters", "gradients"])
 @pytest.mark.parametrize(("codec", "parts", "slack"), [("raw", 1, 0), ("int8", 4, 2), ("topk", 2, 1)])
 def test_a_clean_run_is_the_same_with_the_gate_bit_by_bit(exchange, codec, parts, slack):

@@ -65,6 +65,7 @@ def last_step(folder, workers=3):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("mode", release_except(MODES, "gradients", "federated", "gossip"))
 def test_an_epoch_is_bitwise_the_run_of_its_steps(mode, tmp_path):
     # 1,437 digits in steps of 3 x 32.
@@ -75,6 +76,7 @@ def test_an_epoch_is_bitwise_the_run_of_its_steps(mode, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("mode", release_except([*MODES, *UNCOUNTED], "gradients", "cohorts"))
 def test_minutes_end_all_workers_at_one_step_and_only_more_minutes_train_on(mode, tmp_path):
     def train(minutes, resume):

@@ -21,6 +21,7 @@ class KilledError(Exception):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(6)
 @pytest.mark.parametrize("mode", ["partial_exchange", "federated", "diloco"])
 @pytest.mark.parametrize(("moment", "dead"), [("during", 0), ("before", 1), ("during", 1), ("during", 2)])
 @pytest.mark.parametrize("more", [[], ["data.validation=0.1", "bus.keep_result_h=0"]], ids=["plain", "validation"])
@@ -39,6 +40,8 @@ def test_the_lowest_survivor_evaluates_the_final_model(tmp_path, monkeypatch, mo
     monkeypatch.setattr(*MOMENTS[moment], may_die)
     monkeypatch.setattr(Loop, "run", run_and_exit)
     monkeypatch.setattr(evaluate, "Dinov2", lambda device, side: None)
+    # With that metric, each grid would search the training set for copies.
+    monkeypatch.setattr(evaluate.Evaluator, "copy_check", None)
     monkeypatch.setattr(evaluate.Evaluator, "evaluate", lambda *_: [Metric("fd512_dinov2_fast", 1.0, 0.0, valid=1.0)])
     block = "run={steps: 4, evaluate_every: 2, snapshot_every: 2, metrics: [dinov2]}"
     passes = [] if mode == "partial_exchange" else ["mode.local_steps=1"]

@@ -139,6 +139,7 @@ any_bound = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     "settings",
     [kind("mlp", SIMULTANEOUS), kind("alternating", ALTERNATING), kind("dcgan", NORMALISED)],
@@ -166,6 +167,7 @@ def test_both_workers_end_alike_with_parameters(undisturbed, settings):
     assert same(networks(first), networks(second))
 
 
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize("victim", [0, at_release(1)])
 @any_bound
 def test_a_killed_worker_goes_on_from_its_checkpoint(make, undisturbed, settings, victim):
@@ -238,6 +240,7 @@ def test_a_worker_joins_at_a_sync_point(make, tmp_path):
     assert "nothing to resume" in again.text and "joins at step" in again.text
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -272,6 +275,7 @@ def test_a_worker_that_comes_back_after_its_lease_joins_the_survivor(make, tmp_p
         assert not read_lines(run.out / f"w{number}" / "stats.jsonl")[-1]["dropped"]
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -328,6 +332,7 @@ def test_a_terminated_worker_saves_and_the_other_finishes(make):
     assert run.step(0) == STEPS and (run.out / "w0" / "checkpoints" / f"{STEPS:06d}").is_dir()
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("who", [pytest.param((0, 1), id="both asked"), pytest.param((1,), id="one asked")])
 @both
 def test_stopped_together_they_go_on_as_if_nothing_had_been(make, undisturbed, settings, who):
@@ -341,6 +346,7 @@ def test_stopped_together_they_go_on_as_if_nothing_had_been(make, undisturbed, s
     check(run, undisturbed(settings))
 
 
+@pytest.mark.cases_in_ci(2)
 @any_bound
 def test_a_run_that_was_killed_as_a_whole_goes_on_over_the_same_redis(make, undisturbed, settings):
     """Both die between two checkpoints."""

@@ -144,6 +144,7 @@ def settings_of(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(4)
 @pytest.mark.parametrize(
     "name", ["exchanging", "direct", "offering", "answering", "asking", "giving", "knowing", "earlier"]
 )

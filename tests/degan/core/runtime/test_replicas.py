@@ -75,6 +75,7 @@ def assert_one_workers_codebook(model, warnings):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("route", ["direct", "all_reduce"])
 def test_a_layer_that_initialises_itself_is_the_same_in_all_replicas_from_the_start(train, route):
     models, warnings = train(GRADIENTS | {"route": route}, at=1)
@@ -83,6 +84,7 @@ def test_a_layer_that_initialises_itself_is_the_same_in_all_replicas_from_the_st
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("route", ["direct", "all_reduce"])
 def test_replicas_that_part_later_end_as_one_and_the_layer_is_named(train, route):
     models, warnings = train(GRADIENTS | {"own": "delayed", "route": route}, at=4)

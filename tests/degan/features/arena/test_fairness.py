@@ -83,7 +83,7 @@ class Pulled(OnGraph):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_key_settings_are_tuned_unless_given_and_a_claim_names_its_terms(folder, capsys):
     (folder / "mine.py").write_text(AVERAGING)
     rows = ends("mine.py pulled given=pulled:pull=0.002 local --seeds 2 --trials 3 --by mean")

@@ -159,7 +159,7 @@ def optimiser(parameters):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_custom_task_is_tuned_and_ranked_by_its_own_metric(folder):
     (folder / "task.py").write_text(TASK)
     words = "task.py fedavg:local_steps=5 local --workers 3 --steps 20 --seeds 1 --rates 0.01,1 --points 1 --at-once 1"

@@ -59,6 +59,7 @@ def test_a_backward_pass_of_user_code_rules_forks_out(folder):
     assert (folder / "reasons").read_text() == ",has run a backward pass"
 
 
+@pytest.mark.release
 def test_macos_gets_the_same_results_without_a_fork(folder, monkeypatch):
     assert main([*SMALL, "--at-once", "1", "--out", "alone"]) == 0
     monkeypatch.setattr(sys, "platform", "darwin")
@@ -68,6 +69,7 @@ def test_macos_gets_the_same_results_without_a_fork(folder, monkeypatch):
     assert (folder / "apart/arena.csv").read_text() == (folder / "alone/arena.csv").read_text()
 
 
+@pytest.mark.release
 def test_an_error_of_a_new_process_is_the_arenas():
     with pytest.raises(UsageError, match=r"missing\.py"):
         list(processes.run_in_new_processes(["missing.py"], [processes.Job(0, 1.0, 1, "cell.json")], 2))

@@ -58,6 +58,7 @@ def is_chance(finding) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     "kind, case",
     [

@@ -30,7 +30,7 @@ def test_the_ensemble_is_at_least_as_good_as_the_best_cell(run, tmp_path, capsys
     assert (tmp_path / "samples.png").stat().st_size > 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_generator_without_finite_samples_is_left_out(run, tmp_path, capsys):
     files = sorted(run.glob("w*/mixture/*.safetensors"))
     broken = {file.name for file in files if file.name == files[0].name}

@@ -191,6 +191,7 @@ def handed_out(run, out):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("network", [CLASSIFIER, GENERATOR], ids=["classifier", "generator"])
 def test_without_the_sums_nothing_tells_whether_a_patient_took_part(sites, tmp_path, monkeypatch, network):
     real = noisy_sum.clipped_sum
@@ -240,6 +241,7 @@ def test_an_empty_budget_stops_a_run_which_continues_once_it_is_raised(sites, le
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("privacy", [{}, {"secure_sum": "all", "colluders": 1}], ids=["full noise", "shared noise"])
 def test_a_run_that_loses_its_checkpoints_repeats_its_questions_for_free(sites, ledger, tmp_path, monkeypatch, privacy):
     """In the second start the leader's arithmetic differs, as on another machine."""
@@ -268,7 +270,7 @@ def test_a_run_that_loses_its_checkpoints_repeats_its_questions_for_free(sites, 
     )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_site_that_misses_the_first_stage_adds_nothing_and_is_not_charged(sites, ledger, tmp_path, monkeypatch):
     monkeypatch.setattr(noisy_sum, "secret_normal", lambda size: np.random.default_rng(size).normal(size=size))
     monkeypatch.setitem(ROUNDS, "classifier", 4)

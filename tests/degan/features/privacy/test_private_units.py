@@ -74,6 +74,7 @@ def test_the_organiser_states_the_units_that_the_sites_report(tmp_path, reported
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("both", [True, False], ids=["patients", "mixed"])
 def test_report_record_and_cards_state_the_unit_that_ran(tmp_path, capsys, both):
     random_resnet(tmp_path / "cache", below="layer4")

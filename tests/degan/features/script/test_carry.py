@@ -131,6 +131,7 @@ MODES = {
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     ("mode", "is_restart", "carry"),
     [

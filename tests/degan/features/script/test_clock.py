@@ -129,6 +129,7 @@ def test_missed_passes_advance_no_scheduler_but_renew_a_rate_that_follows_the_pr
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     ("overrides", "inside", "weights"),
     [
@@ -149,6 +150,7 @@ def test_each_worker_counts_by_its_work_unless_the_user_decides(sites, overrides
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("mode", ["streaming_diloco", "partial_exchange", "diloco", "gossip"])
 def test_workers_of_unequal_speed_end_alike_in_each_mode(sites, mode):
     run = sites(2, f"mode.name={mode}", arguments="rounds=6, seconds=100")

@@ -41,6 +41,7 @@ def test_one_worker_ends_a_loop_over_steps_bitwise_as_the_plain_script(sites):
         assert_equal(worker.saved(name), plain.saved(name))
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("mode", ["diloco", "partial_exchange"])
 def test_all_sites_end_with_the_mean_of_their_emas_also_after_a_kill(sites, tmp_path, mode):
     whole, killed = (sites(2, f"mode.name={mode}", **GAN_STYLE) for _ in range(2))

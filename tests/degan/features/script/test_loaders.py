@@ -35,6 +35,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("method", [None, "fork"], ids=["default", "fork"])
 def test_a_loader_outlives_the_ctrl_c_that_its_whole_process_group_gets(sites, method):  # noqa: F811
     run = sites(1)
@@ -42,6 +43,7 @@ def test_a_loader_outlives_the_ctrl_c_that_its_whole_process_group_gets(sites, m
     assert run.train() == [0], run.started[0].text
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     "mistake",
     [('__name__ == "__main__"', "True"), ("num_workers=1", "num_workers=1, collate_fn=lambda samples: samples[0]")],

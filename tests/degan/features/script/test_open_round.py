@@ -12,6 +12,7 @@ from tests.degan.features.script.test_workers import sites  # noqa: F401
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("is_missed", [False, True])
 def test_one_member_is_killed_and_resumes_bitwise(sites, is_missed):  # noqa: F811
     inside = "if (epoch, W) == (2, 1) and os.path.exists(f'{HERE}/kill'): os.kill(os.getpid(), signal.SIGKILL)"

@@ -56,6 +56,7 @@ def stop_in_a_long_pass(sites, mode, number, *more, before=QUICKLY, line="saved 
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @with_each_mode
 def test_workers_that_are_killed_in_a_long_pass_after_their_notice_repeat_only_that_pass(sites, mode):  # noqa: F811
     run, _ = stop_in_a_long_pass(sites, mode, signal.SIGTERM)
@@ -71,6 +72,7 @@ def test_workers_that_are_killed_in_a_long_pass_after_their_notice_repeat_only_t
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     ("mode", "route", "has_previous"),
     [("fedadam", "leader", True), ("streaming_diloco", "direct", False), ("streaming_diloco", "all_reduce", False)],
@@ -98,6 +100,7 @@ def test_without_a_copy_or_shared_weights_nothing_is_saved_and_the_log_says_so(s
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("mode", ["federated", "streaming_diloco"])
 def test_an_interim_checkpoint_changes_nothing_in_the_training_that_continues(sites, mode):  # noqa: F811
     run, workers = stop_in_a_long_pass(sites, mode, signal.SIGUSR2)

@@ -130,6 +130,7 @@ def test_a_worker_stops_if_its_untrained_ema_would_enter_the_mean(sites):  # noq
     assert run.train() == [0, 0, 2] and "ema: " in run.started[2].text
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("mode", [IN_PARTS, ["mode.name=gossip"]], ids=["parts", "gossip"])
 def test_workers_with_identical_updates_stop(sites, mode):  # noqa: F811
     gradient = "model(torch.ones(2, 20)).sum().backward()"

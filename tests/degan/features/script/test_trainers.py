@@ -396,6 +396,7 @@ class Witness(EMAWeightAveraging):
 """
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("first", [False, True])
 def test_two_sites_end_with_the_weighted_mean_of_their_emas_and_their_tests_count(sites, first):
     frozen = "model.layers[3].requires_grad_(False)"
@@ -410,6 +411,7 @@ def test_two_sites_end_with_the_weighted_mean_of_their_emas_and_their_tests_coun
     assert_stored(run)
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     ("lines", "mode", "warning"),
     [
@@ -560,6 +562,7 @@ callbacks, ours = [Ema()], dict(ema=average)
     assert torch.equal(run.saved("final")["layers.0.weight"], stored["ema.0.weight"])
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     ("script", "state"),
     [
@@ -646,6 +649,7 @@ CLOCKED = {
 }
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("case", CLOCKED)
 def test_a_trainer_by_the_clock_follows_the_progress_through_a_kill(sites, case):
     run = sites(1, *CLOCKED[case], "run.checkpoint_every=1")
@@ -661,6 +665,7 @@ def test_a_trainer_by_the_clock_follows_the_progress_through_a_kill(sites, case)
     assert_stored(run)
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("case", CLOCKED)
 def test_a_late_trainer_by_the_clock_begins_at_the_runs_rate(sites, case):
     run = sites(2, *CLOCKED[case], *LATE)
@@ -671,6 +676,7 @@ def test_a_late_trainer_by_the_clock_begins_at_the_runs_rate(sites, case):
     assert_equal(run.saved("final", 0), run.saved("final", 1))
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(("script", "lines"), [*CLOCKED.values(), (LIGHTNING, ""), (HUGGINGFACE, "")], ids=range(4))
 def test_trainers_end_alike_in_a_stream_with_and_without_a_clock(sites, script, lines):
     run = sites(2, script, lines, "mode.name=streaming_diloco")

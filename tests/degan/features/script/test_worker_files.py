@@ -188,6 +188,7 @@ def test_each_worker_reloads_its_own_checkpoints_and_none_is_lost(project, out):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 def test_a_run_without_peers_leaves_nothing_among_the_results(project, out):
     since_s = now(project.folder)
     project.train(SAVES.replace("{W} {", "joint {"), out)
@@ -374,6 +375,7 @@ def test_a_worker_that_clears_old_checkpoints_spares_those_of_another(project):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     ("save", "remove"),
     [("torch.save(W, name)", "os.remove"), ("os.makedirs(name); torch.save(W, f'{name}/w')", "shutil.rmtree")],

@@ -33,6 +33,7 @@ def sites(tmp_path, redis_url):
         one.close()
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     ("dtype", "mode"), [("float32", "federated"), ("float64", "federated"), ("bfloat16", "partial_exchange")]
 )
@@ -69,6 +70,7 @@ def test_two_workers_begin_alike_get_the_weighted_mean_and_export_it(sites, tmp_
     assert_equal(load_file(tmp_path / "model.safetensors"), run.saved("top2"))
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize("mode", ["fedadam", "diloco", "slowmo", "gossip", "partial_exchange"])
 def test_an_algorithm_that_averages_begins_alike_and_brings_the_workers_together(sites, mode):
     run = sites(2, f"mode.name={mode}")
@@ -89,6 +91,7 @@ def test_partial_exchange_sends_the_raw_parts_of_a_16_bit_model_in_16_bits(sites
     assert third["received_bytes"] < 4.1 * 500_000 and second["received_bytes"] > 2 * 500_000
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("mode", ["federated", "gossip"])
 def test_a_model_of_16_bits_travels_in_16_bits(sites, mode):
     wide = "model.register_parameter('wide', torch.nn.Parameter(torch.randn(250_000)))"
@@ -99,6 +102,7 @@ def test_a_model_of_16_bits_travels_in_16_bits(sites, mode):
     assert 1 < last["received_bytes"] / ((1 + last["step"]) * 500_000) < 1.1
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("route", ["direct", "all_reduce"])
 def test_large_initial_weights_leave_the_node_once_all_have_them(sites, route):
     before = "import degan.core.runtime.meeting; degan.core.runtime.meeting.KEPT_INITIAL_BYTES = 0"
@@ -205,6 +209,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.cases_in_ci(3)
 @pytest.mark.parametrize(
     ("mistake", "worker", "mode"),
     [
@@ -227,6 +232,7 @@ def test_a_script_that_ends_early_leaves_and_the_other_one_finishes(sites, mista
         assert said in last and f"{place}: " in last
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     ("line", "said"),
     [

@@ -53,7 +53,7 @@ def test_a_worker_that_ends_within_a_round_keeps_the_shared_model_in_its_network
     np.testing.assert_array_equal(model_of(fleet.run(1, live)[1]), first)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_pretrained_classifier_is_the_same_from_masked_sums(images, cache, tmp_path):  # noqa: F811
     random_resnet(cache, below="m")
     settings = experiment(images, peers=3, run={"personal": True, "record": True})

@@ -235,6 +235,7 @@ def test_the_leader_is_told_from_the_start_that_a_mode_leaves_no_model(make, cap
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_the_leader_sees_a_verdict_only_where_the_study_collects_them(make, stack, capsys, is_shared):  # noqa: F811
     study = make()

@@ -253,6 +253,7 @@ def test_join_passes_a_signal_on_and_restores_its_secrets(tmp_path, number):
     assert (secrets / "run.key").read_text() == "ab" and not (secrets / "run.key").stat().st_mode & 0o077
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_a_second_name_on_the_relay_leaves_the_first_as_it_is(study, stack, capsys, is_stored):
     study.relay()

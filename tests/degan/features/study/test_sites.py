@@ -81,6 +81,7 @@ def make(tmp_path):
         yield new
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("lost", ["*", "*:board:result"])
 def test_late_sites_end_with_the_model_of_a_finished_site_that_is_started_again(make, lost):
     sites = make()
@@ -100,6 +101,7 @@ def test_late_sites_end_with_the_model_of_a_finished_site_that_is_started_again(
     assert "jena took part in no round" in run_page(run)
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(
     ("mode", "settings"), [("multi_discriminator", ()), ("federated", ("conditional=true", "class_statistics=true"))]
 )
@@ -139,6 +141,7 @@ def test_a_round_in_which_the_last_peer_dies_is_repeated(make):
     assert sites.record(1).took_part[0] in ((1, 2), (1, 8)) and not sites.record(1).unknown
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     ("mode", "fault"),
     release_except(
@@ -198,6 +201,7 @@ def test_another_study_of_the_same_name_takes_neither_checkpoints_nor_the_result
     assert sites.record(2).took_part == [(1, 8)]
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("mode", ["federated", "partial_exchange"])
 def test_stop_at_a_site_stops_that_site_only(make, mode, capsys):
     sites, steps = make(mode), "run.steps=100000"
@@ -219,6 +223,7 @@ def test_stop_at_a_site_stops_that_site_only(make, mode, capsys):
     sites.finish(*others)
 
 
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize("mode", ["partial_exchange", "gossip"])
 def test_among_equals_a_late_site_takes_the_model_of_a_finished_one(make, mode):
     sites = make(mode)

@@ -67,6 +67,7 @@ def level(run, model, worker=0):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     ("valid", "chosen", "metrics"),
     [(4, "alone", squared), (50, "joint", closeness), (50.5, "fine-tuned", squared), (30, "blend", closeness)],

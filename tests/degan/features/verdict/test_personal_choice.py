@@ -148,6 +148,7 @@ def memorise(out, patients, metrics=squared):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(("enough", "counts"), [(200, [4, 4, 4]), (4, [4])])
 def test_a_fold_holds_out_whole_patients(enough, counts, tmp_path, monkeypatch):
     calls, choose = [], personal.choose
@@ -166,6 +167,7 @@ def test_a_fold_holds_out_whole_patients(enough, counts, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(("patients", "max_batches"), [(2, 10), (12, 9)])
 def test_without_evidence_it_is_the_joint_model_and_undecided_everywhere(patients, max_batches, tmp_path, monkeypatch):
     monkeypatch.setattr(candidates, "MAX_BATCHES", max_batches)
@@ -214,7 +216,7 @@ def test_a_lone_model_that_an_earlier_version_kept_is_not_advised(why_not, tmp_p
     assert "undecided" in text and "degan evaluate" in text and "use its personal model" not in text
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_pretrained_classifiers_fold_is_in_no_candidates_sums(tmp_path, monkeypatch):
     random_resnet(tmp_path / "cache", below="m")
     random = np.random.default_rng(0)

@@ -149,7 +149,7 @@ def test_the_arena_ranks_by_utility(tmp_path, capsys):
     assert re.search(r"rate +utility.*\n.* \d+\.\d%", capsys.readouterr().out)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_conditional_gan_on_a_folder(tmp_path, capsys):
     random = np.random.default_rng(0)
     for shade, (name, train, test) in enumerate([("a", 20, 6), ("b", 20, 6), ("rare", 1, 1), ("unseen", 20, 0)]):

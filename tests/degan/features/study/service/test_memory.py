@@ -27,6 +27,7 @@ def lose_ledger():
     shutil.rmtree(os.environ["DEGAN_LEDGER"])
 
 
+@pytest.mark.cases_in_ci(2)
 @pytest.mark.parametrize(
     ("witness", "has_backup"), [("copy", True), ("relay", False), ("other sites", False), ("other sites", True)]
 )
