@@ -124,7 +124,6 @@ def test_alone_starts_from_the_runs_initial_weights(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
 @pytest.mark.parametrize(("metrics", "sign"), [(squared, 1), (closeness, -1)], ids=["lower", "higher"])
 def test_each_choice_and_the_verdict_follow_the_metrics_direction(metrics, sign, tmp_path):
     slopes, valid, test = np.array([1, 3]), np.array([3, 9]), np.array([12, 8])

@@ -185,7 +185,6 @@ HONEST = {
 }
 
 
-@pytest.mark.cases_in_ci(8)
 @pytest.mark.parametrize("is_short", [True, False])
 @pytest.mark.parametrize("name", HONEST)
 def test_honest_training_is_left_alone(name, is_short):
