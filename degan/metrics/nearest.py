@@ -101,7 +101,8 @@ class NearestIndex:
         products = F.conv2d(_orientations(images).flatten(1, 2), kernels, groups=queries)
         products = products.unflatten(1, (queries, candidates))
         means = _window_means(images, self._size)
-        variances = _orientations(_window_means(images.square(), self._size) - means.square())
+        # The shifts form a square even for an oblong image, which has no quarter turns.
+        variances = _orientations(_window_means(images.square(), self._size) - means.square())[: len(products)]
 
         # A centre has mean 0, so a window's mean drops out of the products.
         squares = (variances - 2 * products / values).amin(dim=(0, 3, 4)) + centres.square().mean(dim=2)
