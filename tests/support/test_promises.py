@@ -65,7 +65,8 @@ def test_the_test_of_a_promise_cannot_be_renamed(tmp_path):
 def test_a_run_names_a_skipped_promise(tmp_path):
     output = run(tmp_path, "promised", "named")
     assert re.findall(r"not tested: (\S+)", output) == ["test_suite.py::test_promised"]
-    assert re.findall(r"PASSED (\S+named\S+)", output) == ["test_suite.py::test_named[small]"]
+    passed = "named[small]", "crossed[0-a]", "crossed[0-b]", "crossed[1-c]"
+    assert re.findall(r"PASSED (\S+)", output) == [f"test_suite.py::test_{name}" for name in passed]
 
 
 @pytest.mark.slow

@@ -52,8 +52,7 @@ def final(run, worker):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
-@pytest.mark.parametrize("name", release_except(MODES, "fedper", "partial_exchange"))
+@pytest.mark.parametrize("name", release_except(MODES, "fedper"))
 def test_the_weights_move_as_without_the_codec_and_a_resumed_run_ends_alike(name, tmp_path):
     settings = experiment(MODES[name])
     live(settings, tmp_path / "lossy")

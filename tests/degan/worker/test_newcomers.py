@@ -85,8 +85,7 @@ def open_site(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
-@pytest.mark.parametrize("name", release_except(MODES, "direct", "leader", "diloco"))
+@pytest.mark.parametrize("name", release_except(MODES, "direct"))
 def test_a_newcomer_trains_with_the_others_and_resumes_with_those_who_are_there(open_site, name):
     site = open_site(*MODES[name])
     members = [site.member(0), site.member(1)]

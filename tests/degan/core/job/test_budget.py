@@ -65,8 +65,7 @@ def last_step(folder, workers=3):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
-@pytest.mark.parametrize("mode", release_except(MODES, "gradients", "federated", "gossip"))
+@pytest.mark.parametrize("mode", release_except(MODES, "gradients"))
 def test_an_epoch_is_bitwise_the_run_of_its_steps(mode, tmp_path):
     # 1,437 digits in steps of 3 x 32.
     degan.train(experiment(MODES[mode], steps=15), out=tmp_path / "steps", processes=False)
@@ -76,8 +75,7 @@ def test_an_epoch_is_bitwise_the_run_of_its_steps(mode, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
-@pytest.mark.parametrize("mode", release_except([*MODES, *UNCOUNTED], "gradients", "cohorts"))
+@pytest.mark.parametrize("mode", release_except([*MODES, *UNCOUNTED], "gradients"))
 def test_minutes_end_all_workers_at_one_step_and_only_more_minutes_train_on(mode, tmp_path):
     def train(minutes, resume):
         degan.train(

@@ -245,8 +245,7 @@ def world(request, monkeypatch, tmp_path):
 
 
 # With degan 0.5.0, seed 3 exceeds a budget, and seed 4 begins a run that it cannot afford.
-@pytest.mark.cases_in_ci(1)
-@pytest.mark.parametrize("seed", release_except(range(24), 3, 4))
+@pytest.mark.parametrize("seed", release_except(range(24), 3))
 def test_no_restore_takes_a_site_beyond_its_budget(world, seed):
     draw = random.Random(seed)
     for site in world.sites:
