@@ -72,9 +72,9 @@ def with_fold(read: Reader, data: Data) -> DataSet:
 
     fold = np.full(len(patients), -1)
     if data.is_private:
-        fold[is_eligible] = np.array([int.from_bytes(digest[:8], "big") % data.folds for digest in digests])[
-            patients[is_eligible]
-        ]
+        fold_of_patient = np.array([int.from_bytes(digest[:8], "big") % data.folds for digest in digests])
+        eligible = patients[is_eligible]
+        fold[is_eligible] = fold_of_patient[eligible]
     else:
         fold[is_eligible] = assign(pool.source.labels[is_eligible].tolist(), patients[is_eligible].tolist(), data.folds)
     is_test = fold == data.fold

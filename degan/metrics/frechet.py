@@ -36,7 +36,9 @@ class Gaussian:
         values, vectors = np.linalg.eigh((self.covariance + self.covariance.T) / 2)  # ascending
         kept = values > max(values[-1], 0.0) * len(values) * np.finfo(np.float64).eps
         kept[-1] = True  # an all-zero covariance keeps one zero column
-        factor: np.ndarray = vectors[:, kept] * np.sqrt(np.maximum(values[kept], 0.0))
+        values, vectors = values[kept], vectors[:, kept]
+        variances = np.maximum(values, 0.0)
+        factor: np.ndarray = vectors * np.sqrt(variances)
         return factor
 
 

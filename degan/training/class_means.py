@@ -71,7 +71,8 @@ class ClassMeans(NamedTuple):
 
 def _subsample(indices: np.ndarray, groups: np.ndarray) -> np.ndarray:
     """Choose at most `MAX_IMAGES_PER_CLASS` of these images, from as many patients as possible."""
-    indices = indices[np.argsort(groups[indices], kind="stable")]
+    by_patient = np.argsort(groups[indices], kind="stable")
+    indices = indices[by_patient]
     patients = np.split(indices, np.flatnonzero(np.diff(groups[indices])) + 1)
     patients = patients[:: -(-len(patients) // MAX_IMAGES_PER_CLASS)]
     per_patient = MAX_IMAGES_PER_CLASS // len(patients)

@@ -147,5 +147,8 @@ def _subtract(sent: np.ndarray, values: np.ndarray, reference: np.ndarray | None
             sent[:] = values
     # Added last, so that float32 does not round it away.
     if residual is not None:
-        sent += np.maximum(residual, values * np.float32(-0.5)) if is_unsigned else residual
+        if is_unsigned:
+            lowest = values * np.float32(-0.5)
+            residual = np.maximum(residual, lowest)
+        sent += residual
     return pays

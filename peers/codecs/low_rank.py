@@ -155,7 +155,8 @@ class LowRank(Codec):
             rights = columns[lefts.size :][: rank * matrix.columns].reshape(rank, -1)
             factors = np.exp2(np.minimum(shifts, self._max_shift), dtype=np.float32)
             product = out[matrix.start : matrix.stop]
-            np.matmul(lefts.T, rights * factors[:, None], out=product.reshape(matrix.rows, -1))
+            scaled_rights = rights * factors[:, None]
+            np.matmul(lefts.T, scaled_rights, out=product.reshape(matrix.rows, -1))
             with np.errstate(over="ignore", invalid="ignore"):
                 product *= scale.view("<f4")[0]
         others = np.empty(self._int8_indices.size, np.float32)

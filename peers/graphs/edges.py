@@ -82,7 +82,8 @@ class Edges:
                 degrees.sum()
             )
             near = self.neighbours[edge_indices]
-            frontier = np.unique(near[~is_reached[near]])
+            is_new = ~is_reached[near]
+            frontier = np.unique(near[is_new])
 
 
 def circulant(workers: int, distances: Iterable[int]) -> Edges:

@@ -136,7 +136,8 @@ def rms(blocks: Iterable[np.ndarray]) -> float:
 
 def bulk_magnitude(values: np.ndarray, sizes: Sequence[int]) -> float:
     """Replaces `rms` where a minority may be of any scale: what 60% of the values reach, and 60% of the tensors."""
-    by_value = np.sort(np.abs(values[:: values.size // SAMPLED_VALUES | 1]))
+    sampled = values[:: values.size // SAMPLED_VALUES | 1]
+    by_value = np.sort(np.abs(sampled))
     by_tensor = np.sort([rms([one]) for one in np.split(values, np.cumsum(sizes)[:-1])])
     # A NaN is sorted last.
     return min(float(one[int(0.4 * one.size)]) for one in (by_value, by_tensor)) + float(by_tensor[-1]) / MAX_SPREAD

@@ -90,7 +90,8 @@ def _sum_slice(vectors: list[np.ndarray], span: slice, total: np.ndarray) -> Non
     if len(vectors) == 1:
         out[:] = vectors[0][span]
         return
-    np.add(vectors[0][span], vectors[1][span], out=out)
+    first, second = vectors[0][span], vectors[1][span]
+    np.add(first, second, out=out)
     for vector in vectors[2:]:
         out += vector[span]
 
@@ -146,8 +147,13 @@ def add_to(values: np.ndarray, change: np.ndarray, weight: float = 1.0) -> None:
 def subtract(values: np.ndarray, other: np.ndarray) -> np.ndarray:
     """Return `values - other`, float32 (size,), without warnings for non-finite results."""
     difference = np.empty_like(values)
+
+    def subtract_slice(span: slice) -> None:
+        first, second, out = values[span], other[span], difference[span]
+        np.subtract(first, second, out=out)
+
     with np.errstate(over="ignore", invalid="ignore"):
-        POOL.map_slices(lambda span: np.subtract(values[span], other[span], out=difference[span]), difference.size)
+        POOL.map_slices(subtract_slice, difference.size)
     return difference
 
 

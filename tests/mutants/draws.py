@@ -50,7 +50,7 @@ MUTANTS = (
     Mutant(
         "error feedback makes a variance negative",
         "peers/codecs/differences.py",
-        "np.maximum(residual, values * np.float32(-0.5)) if is_unsigned else residual",
+        "np.maximum(residual, lowest)",
         "residual",
         "tests/peers/codecs/test_differences.py::test_a_variance_stays_positive_whatever_is_owed",
     ),

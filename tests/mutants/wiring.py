@@ -405,7 +405,7 @@ MUTANTS = (
     Mutant(
         "an intensity is shown for enough images",
         "degan/features/study/stats/summarise.py",
-        "contributes[samples.patients[number]] |=",
+        "contributes[patient] |=",
         "contributes[number % len(contributes)] |=",
         STATS,
     ),

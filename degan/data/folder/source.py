@@ -279,7 +279,8 @@ class FolderSource(Source):
         if self._pixels is None:
             pixels = [self._decode([index])[0] for index in chosen]
             return torch.from_numpy(np.array(pixels, dtype=np.uint8).reshape(-1, *self.sample_shape))
-        for index in np.unique(chosen[~self._is_decoded[chosen]]):
+        is_missing = ~self._is_decoded[chosen]
+        for index in np.unique(chosen[is_missing]):
             if not self._is_decoded[index]:
                 # A volume is read in one piece, so cache all its slices.
                 same_file = self._indices_in_same_file(int(index) % len(self))

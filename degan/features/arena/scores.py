@@ -56,7 +56,8 @@ def own_test_samples(train: Source, indices: np.ndarray, test: Source, pool: np.
         As many indices as the pool allows, ascending. Empty if the pool has none of the worker's classes.
     """
     if train.people is not None and test.people is not None:
-        same_subjects: np.ndarray = pool[np.isin(test.people[pool], train.people[indices])]
+        is_same_subject = np.isin(test.people[pool], train.people[indices])
+        same_subjects: np.ndarray = pool[is_same_subject]
         if same_subjects.size:
             return same_subjects
     pool_by_class = [pool[test.labels[pool] == label] for label in range(len(train.classes))]

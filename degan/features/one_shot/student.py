@@ -127,11 +127,13 @@ class Student:
         self, pool: ImagePool, ensemble: TeacherEnsemble, pool_indices: np.ndarray, own: np.ndarray, chosen: np.ndarray
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]:
         """Images, labels, and the teachers' logits if the labels are soft."""
-        synthetic = pool_indices[chosen[chosen < len(pool_indices)]]
+        is_synthetic = chosen < len(pool_indices)
+        in_pool, in_own = chosen[is_synthetic], chosen[~is_synthetic] - len(pool_indices)
+        synthetic = pool_indices[in_pool]
         images, labels = pool.take(synthetic)
         soft_labels = to_device(pool.answers(synthetic), self._device) if self._rules.labels == "soft" else None
         images, labels = to_device(images, self._device), to_device(labels, self._device)
-        real = own[chosen[chosen >= len(pool_indices)] - len(pool_indices)]
+        real = own[in_own]
         if len(real):
             assert self._own is not None, "there are own images only then"
             batch = self._own.take(real)

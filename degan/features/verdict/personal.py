@@ -233,7 +233,8 @@ def own_cases(settings: Experiment, shard: Shard, cases: Cases) -> Cases:
     source = shard.source
     people = cases.source.people
     if isinstance(settings.data.split, People) and people is not None:
-        return Cases(cases.source, cases.numbers[np.isin(people[cases.numbers], shard.groups)])
+        is_own = np.isin(people[cases.numbers], shard.groups)
+        return Cases(cases.source, cases.numbers[is_own])
 
     classes = len(source.classes)
     labels = cases.labels

@@ -71,7 +71,8 @@ def from_vector(vector: np.ndarray, template: Summary, sites: int, min_count: in
     classes = []
     for one, row in zip(template.classes, rows.reshape(len(template.classes), -1), strict=True):
         means, squares = row[2:].reshape(2, -1) / row[0] if row[0] else np.zeros((2, 0))
-        deviations = np.sqrt(np.maximum(0, squares - means**2))
+        variances = squares - means**2
+        deviations = np.sqrt(np.maximum(0, variances))
         moments = tuple(means.round(2).tolist()), tuple(deviations.round(2).tolist())
         classes.append(ClassSummary(one.name, round(row[0]), round(row[1]), False, *moments))
 

@@ -216,7 +216,8 @@ def _intensities(
         features[number] = brightness, grey.std(), red - brightness, blue - brightness
         counts = np.stack([np.bincount(channel // (256 // BINS), minlength=BINS) for channel in image])
         pixels += counts
-        contributes[samples.patients[number]] |= counts > 0
+        patient, is_used = int(samples.patients[number]), counts > 0
+        contributes[patient] |= is_used
 
     pixels[contributes.sum(axis=0) < min_count] = 0
     # Fractions of the unsuppressed bins, so that the remainder to 1 reveals nothing.
