@@ -14,13 +14,14 @@ RUN ?= runs/demo
 export OMP_NUM_THREADS ?= 1
 # A test run starts many processes; without bytecode on disk each of them compiles everything again.
 unexport PYTHONDONTWRITEBYTECODE
-# The tests of `make test`: quick, ci, release or all.
+# The tests of `make test`: quick, ci, full, release or all.
 TIER ?= quick
 MARKERS_quick := not slow and not release
 MARKERS_ci := not release
+MARKERS_full := not release or full
 MARKERS_release := release
 MARKERS_all := release or not release
-MARKERS = $(or $(MARKERS_$(TIER)),$(error there is no tier "$(TIER)"; choose quick, ci, release or all))
+MARKERS = $(or $(MARKERS_$(TIER)),$(error there is no tier "$(TIER)"; choose quick, ci, full, release or all))
 # The quick tier computes, so it gets a process per core. The other tests also wait, and get two.
 TESTS_AT_ONCE ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) * $(if $(filter quick,$(TIER)),1,2))))
 # A process takes whole files, whose tests share their runs, in the order of tests/conftest.py.
@@ -34,10 +35,10 @@ REGROUPINGS ?= 200
 
 help:
 	@echo "make demo        three workers with three or four digits each train one GAN that draws all ten (about two minutes after the set-up)"
-	@echo "make test        the quick tier of the tests (under four minutes on two cores); TIER=ci, release or all selects another"
+	@echo "make test        the quick tier of the tests (under four minutes on two cores); TIER=ci, full, release or all selects another"
 	@echo "make test-ci     make test TIER=ci: all tests that CI runs"
-	@echo "make test-changed those of them for the folders that differ from main (or from BASE=COMMIT)"
-	@echo "make release     CI, all learning tests and a share of each longer check, or only STAGES='mutants audit' (hours; run it again to continue)"
+	@echo "make test-changed these and the costly tests, for the folders that differ from main (or from BASE=COMMIT)"
+	@echo "make release     CI, all costly and learning tests and a share of each longer check, or only STAGES='mutants audit' (hours; run it again to continue)"
 	@echo "make test-release the tests that are marked release, without the benchmarks"
 	@echo "make test-benchmarks a short run of every benchmark"
 	@echo "make test-newest lint and CI's tests with $(NEWEST_PYTHON) and the newest libraries"
@@ -102,8 +103,8 @@ test-ci:
 BASE ?= main
 test-changed: $(VENV)/ready
 	@tests=$$($(BIN)/python -m tests.support.changed $(BASE)) || exit 2; \
-	echo "== CI's tests of: $${tests:-nothing, as no change since $(BASE) has tests}"; \
-	[ -z "$$tests" ] || $(PYTEST) -m "$(MARKERS_ci)" $(OPTIONS) $$tests
+	echo "== the full tier of: $${tests:-nothing, as no change since $(BASE) has tests}"; \
+	[ -z "$$tests" ] || $(PYTEST) -m "$(MARKERS_full)" $(OPTIONS) $$tests
 
 release:
 	@$(PYTHON) -m tests.release $(addprefix --seed ,$(SEED)) $(STAGES)

@@ -1,4 +1,4 @@
-"""`make release`: CI's checks, all learning tests and a share of each longer check, with one table at the end.
+"""`make release`: CI's checks, all costly and learning tests, and a share of each longer check, with one table.
 
 The seed is the number of the day. Each day therefore draws new faults and takes the next share of the cases, while a
 stage that is repeated after a fix meets the same ones.

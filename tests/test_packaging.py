@@ -113,7 +113,7 @@ def project(folder: Path, layout: str = FILES, text: str = "X = 5") -> Path:
     return folder
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly
 @pytest.mark.parametrize("layout", [FILES, PACKAGES])
 @pytest.mark.parametrize(
     "order",
@@ -129,6 +129,7 @@ def test_every_order_of_imports_gives_the_users_modules(installed, tmp_path, lay
     run(installed / "python", "-c", "\n".join(order), cwd=project(tmp_path, layout))
 
 
+@pytest.mark.costly
 def test_folders_without_an_init_keep_their_modules(installed, tmp_path):
     code = "from config import load; from launch import load as too; assert load.X == too.X == 5; " + OURS
     run(installed / "python", "-c", code, cwd=project(tmp_path, "{}/load.py"))
@@ -142,6 +143,7 @@ def test_degan_does_not_import_config(installed, tmp_path):
     run(installed / "python", "-c", code, cwd=tmp_path)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("code", "said"),
     [
@@ -183,6 +185,7 @@ def test_the_other_forms_install_the_files_of_the_wheel_and_train(installed, tmp
     assert (tmp_path / "run" / "report.html").exists()
 
 
+@pytest.mark.costly
 @pytest.mark.unforked
 def test_commands_never_run_the_users_modules(installed, tmp_path):
     folder = project(tmp_path, text="raise SystemExit(__file__)")
@@ -232,7 +235,7 @@ def test_every_command_works_in_an_empty_folder(installed, tmp_path):
         page.terminate()
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_the_examples_for_the_command_line_work_in_an_empty_folder(installed, tmp_path):
     examples = tmp_path / "examples"
     run(installed / "degan", "examples", cwd=tmp_path)

@@ -155,6 +155,7 @@ def test_a_script_learns(installed, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("module", ["degan", "degan.worker.batch", "degan.worker"])
 def test_a_file_in_the_working_directory_replaces_no_module_of_a_child(module, tmp_path):
     for name in ("launch", "secrets", "argparse"):

@@ -237,7 +237,7 @@ def distance(fleet: Fleet, numbers: list[int]) -> float:
 def scenarios() -> list[Scenario]:
     refused = "each refused and counted in 50 ms and 16 MiB; nothing escapes"
     return [
-        Scenario(16, f"{MESSAGES:,} malformed messages", "inbox", refused, malformed),
+        Scenario(16, f"{MESSAGES:,} malformed messages", "inbox", refused, malformed, is_quick=True),
         Scenario(16, "malformed messages to workers that train", "partial_exchange", refused, spoken_to),
         *(byzantine(attack) for attack in NAMES),
     ]

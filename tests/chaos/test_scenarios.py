@@ -14,6 +14,7 @@ QUICK = [pytest.param(one, id=f"{one.number} {one.name}") for one in scenarios()
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("scenario", QUICK)
 def test_a_fault_is_survived(scenario):
     """Only `make chaos`, which has the machine to itself, checks the limits on wall time."""

@@ -39,7 +39,7 @@ def discriminator():
     return nn.Linear(3, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_gan_of_vectors_in_one_process_with_a_callback(tmp_path):
     points = []
     parts = {"generator": generator, "discriminator": discriminator, "data": POINTS}
@@ -122,7 +122,7 @@ class Ending(nn.Linear):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize(
     ("changed", "line"),
     [

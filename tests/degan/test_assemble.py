@@ -40,7 +40,7 @@ UNUSED = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_plain_worker_imports_no_feature_no_other_runner_and_no_reports_before_its_end(redis_url, tmp_path):
     words = ["0", "--config", str(SMOKE), "--out", str(tmp_path / "run")]
     for setting in (f"peers=['{redis_url}']", "device=cpu", "run.steps=2", "run.evaluate_every=0"):

@@ -89,7 +89,7 @@ def level(run, worker, best=False):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode["name"])
 def test_all_workers_keep_the_round_that_is_best_on_all_validation_cases(mode, tmp_path):
     # The weighted mean of the targets is 4; the mean of the sites is 6, and no site has its best at either.
@@ -102,8 +102,7 @@ def test_all_workers_keep_the_round_that_is_best_on_all_validation_cases(mode, t
         assert "the best was 25 at step 4 (chosen on validation data)" in text and "optimistic" not in text
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", [*MODES, {"name": "local"}], ids=lambda mode: mode["name"])
 def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(mode, tmp_path):
     for resume in (False, True):
@@ -119,8 +118,7 @@ def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(m
         assert found.overall.together == pytest.approx(16)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode["name"])
 def test_a_target_ends_all_workers_by_the_pooled_validation_metric(mode, tmp_path):
     # The pooled errors of the steps 3 to 5 are 7, 4 and 3. One site alone reaches 4.5 at step 2, the other at step 6.
@@ -139,7 +137,7 @@ def test_a_target_follows_the_direction_of_its_metric(better, value, ended):
     assert BestRoundChoice(better=better).after(1, [], None, 0.0).ended is None
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_resumed_run_remembers_its_best_round(tmp_path):
     trained(tmp_path / "run", ["2:4", "2:2"], steps=6, checkpoint_every=1, keep_checkpoints=1)
     run = trained(tmp_path / "run", ["2:4", "2:2"], resume=True, steps=9, checkpoint_every=1, keep_checkpoints=1)
@@ -147,14 +145,14 @@ def test_a_resumed_run_remembers_its_best_round(tmp_path):
     assert any("--best" in warning for warning in warnings_of(run.folder / "w1"))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_without_validation_data_the_best_is_that_of_the_test_data_and_is_called_optimistic(tmp_path):
     run = trained(tmp_path / "run", ["1:0", "1:0"], checkpoint_every=1, record=True)
     assert level(run, 0, best=True) == 9 and "optimistic" in text_of(run.folder)
     assert '"validation"' not in (run.folder / "w0" / "sent.jsonl").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_figures_pass_the_gate(tmp_path):
     run = trained(tmp_path / "run", ["1:3", "1:2"], steps=3, record=True)
     kinds = {json.loads(line).get("kind") for line in (run.folder / "w0" / "sent.jsonl").read_text().splitlines()}
@@ -303,7 +301,7 @@ def test_patience_is_refused_without_validation_data(tmp_path):
         degan.train(settings, out=tmp_path, processes=False)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_generator_is_chosen_by_its_distance_from_the_validation_part(tmp_path):
     settings = {
         "data": {"name": "gaussian-ring", "validation": 0.1},

@@ -178,8 +178,7 @@ def test_a_network_with_a_decorator_is_written(tmp_path, ending):
     export_formats.write(Decorated(), {"inputs": torch.rand(5, 4)}, tmp_path / f"model{ending}", {})
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("role", ["classifier", "model"])
 def test_a_run_trains_predicts_and_exports(tmp_path, role):
     # An export turns the annotations into text, so each case has its own class.
@@ -193,7 +192,7 @@ def test_a_run_trains_predicts_and_exports(tmp_path, role):
     assert export.main([str(run.folder), "--out", str(tmp_path / "model.onnx")]) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_gan_of_a_file_trains_with_a_custom_algorithm_and_exports(tmp_path):
     (file := tmp_path / "my.py").write_text(CODE)
     names = {}

@@ -57,7 +57,7 @@ def test_the_advice_of_the_launcher_names_arguments():
         degan.train("demo", out="run", resume=True)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_cell_that_runs_again_gets_a_new_folder_and_resumes_the_last(monkeypatch):
     monkeypatch.setitem(sys.modules, "__main__", types.ModuleType("__main__"))
     assert [train().folder.name for _ in range(2)] == ["own", "own-2"]

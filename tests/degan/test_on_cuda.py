@@ -79,6 +79,7 @@ def assert_named(host, names):
             assert name in (run / path).read_text(), path
 
 
+@pytest.mark.costly
 def test_each_worker_of_a_partial_exchange_opens_only_its_own_gpu_and_names_it(host):
     host.python(*LOCAL, *SHORT, "--set", "mode={name: partial_exchange}", MOCK_GPUS=2)
     assert host.contexts() == [[0], [1]]

@@ -58,7 +58,7 @@ def results_of(settings, out):
     return [load_file(file) for file in files]
 
 
-@pytest.mark.cases_in_ci(5)
+@pytest.mark.costly(in_ci=5)
 @pytest.mark.parametrize("name", MODES)
 @on_device
 def test_each_mode_gives_the_weights_of_the_cpu(device, name, tmp_path):
@@ -97,7 +97,7 @@ def counts_of_a_round(device, folder, *changes):
     return tuple(found[1][name] - found[0][name] for name in ("wait", "bytes_to_device", "bytes_to_host"))
 
 
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", ROUNDS, ids=lambda mode: mode[7:-1].partition(",")[0])
 @on_device
 def test_a_round_waits_once_in_each_step_and_for_each_vector_that_leaves(device, mode, tmp_path):
@@ -111,6 +111,7 @@ def test_a_round_waits_once_in_each_step_and_for_each_vector_that_leaves(device,
     assert 0 < found[2] - 2 * to_host * model_bytes <= 2 * steps * 20
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("changes", "most"),
     [
@@ -124,6 +125,7 @@ def test_a_round_of_the_modes_with_steps_of_their_own_has_bounded_waits_and_byte
     assert all(0 < count <= limit for count, limit in zip(found, most, strict=True))
 
 
+@pytest.mark.costly
 @on_device
 def test_a_device_with_only_what_torch_requires_of_a_plug_in_trains(device, tmp_path):
     if not REAL:
@@ -163,6 +165,7 @@ def step(setup, training):
     training.end()
 
 
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize(
     ("name", "most_bytes"),
     [
@@ -329,7 +332,7 @@ def trained(folder, experiment, *changes):
     return degan.train(degan.settings.parse(degan.settings.dump(settings)), out=folder, processes=False).folder
 
 
-@pytest.mark.release
+@pytest.mark.costly
 @on_device
 def test_one_shot_and_distill_give_the_student_of_the_cpu(device, tmp_path):
     student = "{epochs: 1, epoch_steps: 2, batch: 8, first_batches: 1, new_batches: 1}"
@@ -358,6 +361,7 @@ def test_a_mixture_generates_on_the_device(device, tmp_path):
     assert_same(*found)
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("name", ["recommender", "pretrained"])
 @on_device
 def test_the_other_tasks_end_with_the_weights_of_the_cpu(device, name, tmp_path):

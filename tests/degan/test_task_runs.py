@@ -65,7 +65,7 @@ def test_one_worker_has_the_weights_of_the_plain_loop():
     assert plain_loop.has_equal_weights(steps=3)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "mode",
     [
@@ -97,7 +97,7 @@ def test_the_metric_has_its_name_and_direction_in_the_files_and_chooses_the_best
     assert f"step 12: {NAME} {curve(run)[12]:.4g}" in (run.folder / "w0" / "log.txt").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_pages_show_the_name_as_text(run, tmp_path, capsys):
     other = trained(tmp_path / "alone", mode={"name": "local"})
     assert compare.main([str(run.folder), str(other.folder), "--out", str(tmp_path / "compared.html")]) == 0

@@ -244,7 +244,7 @@ def test_the_urls_of_a_page_have_the_password_of_its_redis(page):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize(
     "markdown",
     [

@@ -78,7 +78,7 @@ def test_a_mistyped_option_is_one_line(words, right, capsys):
     assert ending.value.code == 2 and words[0] in line and f"did you mean {right}?" in line
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_missing_package_is_one_line_with_its_extra():
     code = "import sys; sys.modules['uvicorn'] = None; import launch.commands as c; sys.exit(c.main(['dashboard']))"
     ended = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
@@ -86,7 +86,7 @@ def test_a_missing_package_is_one_line_with_its_extra():
     assert ended.stderr == f"error: dashboard needs the package uvicorn; {install_command('dashboard')}\n"
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_no_command_of_the_launcher_loads_torch():
     code = f"import sys; from launch import commands as c; [*map(c.import_command, {FUNCTIONS})]; "
     code += "import degan.features.study.organiser.queue_status"

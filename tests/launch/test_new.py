@@ -321,7 +321,7 @@ def test_the_links_and_the_size_of_the_model_pass_through_the_timing_process(her
     assert degan.settings.load(FILE).mode.traits.all_reduces
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_run_that_the_clock_has_ended_is_extended_by_steps(here, capsys):
     assert main(["new", "mine", "--data", "digits", "--minutes", "10"]) == 0
     small = [

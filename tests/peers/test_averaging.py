@@ -42,6 +42,7 @@ def test_all_workers_end_with_the_average(redis_url, codec, error):
     np.testing.assert_allclose(found, 1.0, atol=error)
 
 
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("route", ["direct", "all_reduce"])
 @pytest.mark.parametrize("codec", ["float16", "bfloat16", "int8", "int8_zstd"])
 def test_a_lossy_codec_keeps_small_updates(redis_url, codec, route):
@@ -220,6 +221,7 @@ def test_arguments_that_do_not_fit(redis_url, given, line):
         Averaging(**{"run": "odd", "worker": 0, "urls": [redis_url] * 3, "values": [0.0], "timeout_s": 1} | given)
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("first", "second", "line"),
     [

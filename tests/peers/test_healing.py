@@ -62,6 +62,7 @@ class Run:
 ROUTES = [("direct", 0, "raw", 1e-5), ("all_reduce", 0, "int8", 0.0), ("all_reduce", 2, "raw", 0.05)]
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("route", "slack", "codec", "error"), ROUTES[::2])
 def test_a_worker_that_hangs_is_left_out_and_rejoins(redis_url, route, slack, codec, error, monkeypatch):
     # The two others then never pause for as long as a read waits, and their readers must still see the request.

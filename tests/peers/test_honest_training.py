@@ -202,20 +202,21 @@ def train(kind, route, explodes=False, **options):
     return simulation.run().hosts
 
 
-@pytest.mark.cases_in_ci(20)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize(("kind", "route"), list(itertools.product(TRAININGS, ROUTES)))
 def test_an_honest_training_is_the_same_without_the_check(kind, route):
     for checked, unchecked in zip(train(kind, route), train(kind, route, divergence_limit=0), strict=True):
         assert checked.weights.tobytes() == unchecked.weights.tobytes() and not checked.joins
 
 
-@pytest.mark.cases_in_ci(20)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("kind", "route"), list(itertools.product(TRAININGS, ROUTES)))
 def test_an_explosion_in_it_is_left_out(kind, route):
     hosts = train(kind, route, explodes=True)
     assert [host.joins for host in hosts] == [1, 0] and all(host.largest < 100 for host in hosts)
 
 
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("kind", [Unfreezing, WarmRestart, LoRA, RareTokens, WarmStartedGan, RisingCounts])
 def test_a_limit_that_the_user_has_set_counts_growth_alone(kind):
     """This also shows that the trainings are hard cases."""

@@ -65,6 +65,7 @@ class Run:
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("route", ["all_reduce", "direct"])
 def test_newcomers_at_different_members_get_different_numbers_and_count_in_the_mean(urls, run, route):
     group = Run(5, route=route)
@@ -82,7 +83,7 @@ def test_newcomers_at_different_members_get_different_numbers_and_count_in_the_m
     assert "cret" not in json.dumps([state for *_, state in found])
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_run_resumes_with_those_who_are_there_and_reuses_no_number(urls, run):
     first = Run(3, route="all_reduce")
     planned = [lambda k=k: first.work(run, k, urls[:2], max_workers=4) for k in range(2)]
@@ -207,7 +208,7 @@ def test_a_member_that_has_saved_a_lost_claim_finds_the_holder_of_that_number(ur
     assert train(run, urls[1], member | {"directory": outdated}, newcomer)[0]["directory"] == member["directory"]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_newcomer_whose_join_the_end_of_the_run_interrupts_is_told_so(urls, run, monkeypatch):
     arguments = QUIET | {"values": np.zeros(SIZE), "parts": 2}
     has_begun, has_asked, has_ended = threading.Event(), threading.Event(), threading.Barrier(3, timeout=60)

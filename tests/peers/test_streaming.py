@@ -228,7 +228,7 @@ def test_every_round_equals_the_reference_and_all_end_with_the_same_weights(seed
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(10)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "seed", [*range(20, 26), *(pytest.param(one, marks=pytest.mark.slow) for one in range(26, 50))]
 )

@@ -23,6 +23,7 @@ MODES = {
 SETTINGS = {"run": {"minutes": 0.5}, "keep_local": ["discriminator"], "optimiser": {"schedule": "linear"}}
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("lags", [False, True])
 @pytest.mark.parametrize("mode", release_except(MODES, "gradients"))
 def test_a_short_outage_during_an_estimate_leaves_one_length(mode, lags, monkeypatch):
@@ -48,6 +49,7 @@ def test_a_short_outage_during_an_estimate_leaves_one_length(mode, lags, monkeyp
     assert mode == "gossip" or np.array_equal(one.weights, other.weights)
 
 
+@pytest.mark.costly
 def test_the_sides_of_a_graph_that_have_estimated_apart_return_to_one_length():
     faults = [Fault(22.3, "partition", (0,), 25)]
     settings = SETTINGS | {"run": {"minutes": 2}}

@@ -203,7 +203,7 @@ def shown_step(host):
     return next(one["step"] for one in workers if f"w{one['worker']}" == host.home.name)
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_run_outlives_any_change_of_its_hosts(tmp_path, seed):
     def story(run):
@@ -255,7 +255,7 @@ def test_a_run_outlives_any_change_of_its_hosts(tmp_path, seed):
     ByHand(story, seed).run(tmp_path)
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("dies_at", "extension", "options"),
     [
@@ -289,6 +289,7 @@ def test_a_host_that_has_missed_an_extension_takes_the_final_model(tmp_path, die
     ByHand(story).run(tmp_path)
 
 
+@pytest.mark.costly
 def test_a_host_that_has_missed_the_end_joins_an_extension_although_it_starts_first(tmp_path):
     def story(run):
         hosts = (late, *others) = run.machines(3)
@@ -305,6 +306,7 @@ def test_a_host_that_has_missed_the_end_joins_an_extension_although_it_starts_fi
     ByHand(story).run(tmp_path)
 
 
+@pytest.mark.costly
 def test_a_named_checkpoint_goes_back_although_redis_has_the_final_model(tmp_path):
     def story(run):
         hosts = run.machines(2)
@@ -338,6 +340,7 @@ def test_nobody_trains_if_a_host_with_checkpoints_has_the_number_of_an_empty_one
     ByHand(story).run(tmp_path)
 
 
+@pytest.mark.costly
 def test_the_survivors_divide_a_lost_shard_and_resume_with_their_own(tmp_path):
     def story(run):
         hosts, batches = run.machines(3), ("--set", "data.batch_size=512")
@@ -397,6 +400,7 @@ def test_a_lone_worker_with_room_ends_with_the_model_of_its_newcomer(tmp_path):
     ByHand(story).run(tmp_path)
 
 
+@pytest.mark.costly
 def test_a_host_that_returns_needs_no_begin_with_and_never_ends_on_an_old_result(tmp_path):
     def story(run):
         hosts = (*others, late) = run.machines(3)
@@ -484,6 +488,7 @@ def test_the_downloads_of_new_hosts_use_up_no_minutes(tmp_path, staying):
     ByHand(story).run(tmp_path)
 
 
+@pytest.mark.costly
 def test_a_new_host_does_not_take_the_result_that_it_is_to_extend(tmp_path):
     def story(run):
         options = "--set", "run.minutes=0.2", "--set", "run.steps=null", "--set", "bus.begin_with=2"
@@ -504,6 +509,7 @@ def test_a_new_host_does_not_take_the_result_that_it_is_to_extend(tmp_path):
     ByHand(story).run(tmp_path)
 
 
+@pytest.mark.costly
 def test_a_new_host_needs_no_initial_weights_and_nobody_begins_again_beside_checkpoints(tmp_path):
     def story(run):
         (earlier,), hosts = run.machines(1), run.machines(2)

@@ -53,6 +53,7 @@ def test_a_dead_or_frozen_worker_blocks_the_others_only_until_its_lease_expires(
     )
 
 
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("fault", ["crash", "empty"])
 @pytest.mark.parametrize("mode", MODES)
 def test_a_certain_death_blocks_the_others_for_less_than_two_seconds(mode, fault):

@@ -43,7 +43,7 @@ def crash(folder, worker, after):
     (folder / f"w{worker}" / "events.jsonl").unlink(missing_ok=True)
 
 
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_run_continues_from_its_newest_checkpoint_on_any_machines(tmp_path, seed):
     draw = random.Random(seed)
@@ -101,7 +101,7 @@ def test_parts_in_flight_have_no_effect_after_a_change_of_the_workers_numbers(tm
     assert np.array_equal(train(copy, mode, 2, 16).hosts[0].weights, expected) and spoiled
 
 
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", MODES)
 def test_room_for_newcomers_changes_no_weight_also_across_a_resume(tmp_path, mode):
     mode = compressed(mode)

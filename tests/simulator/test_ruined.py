@@ -30,7 +30,7 @@ def are_sound(hosts):
     return all(host.outcome == "finished" and np.abs(host.weights).max() < MAX_WEIGHT for host in hosts)
 
 
-@pytest.mark.cases_in_ci(9)
+@pytest.mark.costly(in_ci=2)
 @with_both_kinds
 @pytest.mark.parametrize("options", [*LOOPS, STREAM, LEADER, GRADIENTS], ids=str)
 def test_more_work_wins_no_contest_with_ruined_weights(options, kind):
@@ -39,6 +39,7 @@ def test_more_work_wins_no_contest_with_ruined_weights(options, kind):
     assert are_sound(hosts)
 
 
+@pytest.mark.costly(in_ci=4)
 @with_both_kinds
 @pytest.mark.parametrize("options", LOOPS, ids=str)
 def test_a_restarted_worker_keeps_its_checkpoint_if_its_only_peer_is_ruined(options, kind):
@@ -85,6 +86,7 @@ def test_an_unmarked_checkpoint_with_nan_is_not_resumed(tmp_path):
     assert are_sound(run(WEIGHTS, (0.5, 0.5), last_round=20, folder=tmp_path))
 
 
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("step_s", [(0.4, 1), (1, 0.4)], ids=["ends first", "ends last"])
 @pytest.mark.parametrize("options", [PARTS, STREAM], ids=["loop", "worker"])
 def test_ruined_weights_lose_the_final_comparison(options, step_s, tmp_path):

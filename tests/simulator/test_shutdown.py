@@ -49,7 +49,7 @@ class Shutdown(Simulation):
             sleep(0.3)
 
 
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("seed", release_except(range(4), 0))
 @pytest.mark.parametrize("name", MODES)
 def test_a_shutdown_loses_no_finished_step(name, seed):

@@ -13,7 +13,6 @@ from tests.simulator.churn import churn, goodput
 from tests.simulator.ledger import COMMON
 from tests.simulator.scenario import PASS_S, Fault, Scenario, draw, draw_all, draw_basic, draw_shipped
 from tests.simulator.simulation import Simulation, ViolationError
-from tests.support.tiers import release_except
 
 STREAM = {"parts": 2, "slack": 2, "seconds": PASS_S}
 # Seeds of `draw`, `draw_basic` and `draw_shipped` that have found a bug.
@@ -21,6 +20,11 @@ FOUND = [106, 131, 205, 909, 30177, 40316, 50169, 50300, 60153, 6246659]
 BASIC = [112, 153, 183, 254, 334, 380, 478, 499, 1264, 1314, 1447, 1481, 2900, 2986, 3314, 3532, 3905, 4310, 5633, 9349]
 SHIPPED = [(47, "none"), (77, "none")]
 on_both_routes = pytest.mark.parametrize("route", ["direct", "all_reduce"])
+
+
+def costly_except(seeds, *in_ci):
+    """CI runs the seeds that kill the mutants."""
+    return [seed if seed in in_ci else pytest.param(seed, marks=pytest.mark.costly) for seed in seeds]
 
 
 def simulated(route, step_s, *faults, last_round=None, size=12, **options):
@@ -33,26 +37,26 @@ def simulated(route, step_s, *faults, last_round=None, size=12, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*release_except(range(64), *range(24)), *FOUND])
+@pytest.mark.parametrize("seed", costly_except([*range(64), *FOUND], 0, 1, 7, 12, 14, 17))
 def test_the_invariants_hold(seed):
     for scenario in draw_all(seed):
         Simulation(scenario).run()
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(12)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize(("seed", "name"), [*((seed, None) for seed in range(30)), *SHIPPED])
 def test_the_shipped_exchanges_keep_the_invariants(seed, name):
     Simulation(draw_shipped(seed, name)).run()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", BASIC)
+@pytest.mark.parametrize("seed", costly_except(BASIC, 1314, 1447, 2900, 3532))
 def test_earlier_bugs_stay_away(seed):
     Simulation(draw_basic(seed)).run()
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [38, 254])
 def test_a_seed_replays_exactly(seed):
     first, second = (Simulation(draw(seed)).run() for _ in range(2))
@@ -60,7 +64,7 @@ def test_a_seed_replays_exactly(seed):
     assert first.scheduler.random.getstate() == second.scheduler.random.getstate()
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_seed_replays_in_another_process():
     command = [sys.executable, "-m", "tests.simulator", "1314"]
     first, second = (subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": one}) for one in "12")
@@ -115,6 +119,7 @@ def test_a_worker_that_wakes_after_the_end_does_not_pass_its_model_off_as_joint(
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @on_both_routes
 def test_a_guest_moves_to_another_members_redis(route):
     hosts = simulated(route, (0.5, 0.5), (5, "guest", (0,)), (30, "kill", (0,)), max_workers=3)
@@ -151,7 +156,7 @@ def test_of_two_newcomers_with_one_number_that_of_the_weaker_side_stops(route, k
     assert [sum("is new" in line for line in hosts[one].lines) for one in (3 - loser, loser - 2)] == [1, 2]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @on_both_routes
 def test_a_checkpoint_outranks_a_run_that_has_just_begun_again(route):
     faults = (50, "wipe", (0,), 5), (50, "wipe", (1,), 5), (50, "restart", (2,), 30)
@@ -190,7 +195,7 @@ def test_a_newcomer_may_be_as_slow_as_the_members(route):
     assert Simulation(scenario).run().hosts[2].joint_with == (0, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_run_outlives_all_its_planned_hosts():
     simulation = churn(workers=3, seconds=600, route="all_reduce", pass_s=10).run()
     assert simulation.hosts[3].joint_with == (4, 5) and 0.8 < goodput(simulation) < 1
@@ -235,6 +240,7 @@ def test_replicas_become_equal_again_after_gradients_that_reached_only_some(own)
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @on_both_routes
 @pytest.mark.parametrize("fault", [(11, "kill", (2,)), (11, "hang", (2,), 60)], ids=["death", "hang"])
 def test_workers_by_the_clock_train_on_until_a_silent_peer_is_left_out(route, fault):
@@ -260,6 +266,7 @@ def test_nobody_waits_for_a_neighbour_that_joins_after_its_last_round(seconds):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("slack", [0, 1, 3])
 @pytest.mark.parametrize("codec", ["raw", "float16"])
 def test_the_path_of_large_parts_gives_the_same_weights(monkeypatch, codec, slack):
@@ -277,6 +284,7 @@ def test_the_path_of_large_parts_gives_the_same_weights(monkeypatch, codec, slac
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=5)
 @on_both_routes
 @pytest.mark.parametrize("codec", ["raw", "int8"])
 @pytest.mark.parametrize(("parts", "slack"), [(3, 0), (4, 2), (2, 2), (1, 3)])

@@ -34,7 +34,7 @@ def simulated(mode, *faults, folder=None, step_s=(0.5, 0.5, 0.5), last_round=25,
     return Simulation(scenario).run(folder).hosts
 
 
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "at_s"),
     [
@@ -64,6 +64,7 @@ def test_the_limit_0_turns_the_check_off(mode):
         simulated(mode, (5, "diverge", (0,)), norm_gate=0, divergence_limit=0)
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("link", [(2, 0), (0, 1)])
 def test_steps_count_once_although_a_cut_link_has_left_the_workers_with_different_references(link):
     mode = WEIGHTS | {"route": "direct", "slack": 2, "codec": "int8"}
@@ -79,6 +80,7 @@ def test_a_lone_leaders_higher_term_does_not_erase_the_others_work():
     assert [host.joins for host in hosts] == [0, 0, 1] and hosts[2].joint_with == (0, 1)
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", [STREAM, LEADER])
 def test_sides_that_end_apart_are_reported(mode, tmp_path, capsys):
     hosts = simulated(mode, (10, "partition", (0, 1), 300), folder=tmp_path, step_s=(0.5,) * 5, begin_with=2)
@@ -93,6 +95,7 @@ def test_sides_that_end_apart_are_reported(mode, tmp_path, capsys):
     assert conclude("", tmp_path, board, Output(), RunOutcome(0), lambda: None) == 3
 
 
+@pytest.mark.costly
 def test_a_side_that_ends_later_with_less_work_takes_the_others_model(tmp_path):
     hosts = simulated(STREAM, (10, "partition", (0, 1), 110), folder=tmp_path, step_s=(1.5, 1.5, 0.5, 0.5, 0.5))
     assert [host.outcome for host in hosts] == ["finished"] * 5 and not final_weights.disagreement(tmp_path)
@@ -110,6 +113,7 @@ def test_a_broken_links_void_rounds_are_counted_and_are_no_training(tmp_path):
     assert void and shares["void"] / (shares["void"] + shares["training"]) == pytest.approx(void / 40, rel=0.01)
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("kind", "seconds"), [("kill", 0), ("restart", 1), ("freeze", 20)])
 def test_a_leader_that_fails_costs_one_round_and_returns_as_a_follower(kind, seconds, tmp_path):
     hosts = simulated(LEADER, (24, kind, (0,), seconds), folder=tmp_path, last_round=30)
@@ -118,6 +122,7 @@ def test_a_leader_that_fails_costs_one_round_and_returns_as_a_follower(kind, sec
     assert record.last("leader") == 1 and record.last("void_rounds") <= 1
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "fault", "setting"),
     [
@@ -158,6 +163,7 @@ def test_a_second_succession(tmp_path):
     assert any("leads from" in line for line in hosts[2].lines) and read_run(tmp_path).workers[3].last("leader") == 1
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("reduce", "joins"), [("mean", [1, 1, 0]), ("median", [0, 0, 1])])
 def test_with_robust_aggregation_no_single_workers_claim_of_work_is_trusted(reduce, joins):
     hosts = simulated(STREAM | {"reduce": reduce}, (10, "partition", (2,), 30), step_s=(1, 1, 0.2), last_round=50)
@@ -169,7 +175,7 @@ class Unfreezing(Simulation):
         host.drift = 1.5
 
 
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", [STREAM, STREAM | REDUCED, LEADER, LEADER | REDUCED, WEIGHTS, GOSSIP])
 def test_only_a_limit_that_the_user_has_set_leaves_out_an_update_as_large_as_the_weights(mode):
     def run(**bus):

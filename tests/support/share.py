@@ -11,8 +11,8 @@ def share(text: str) -> slice:
 
 
 def of_tests(items: list, turn: slice) -> list:
-    """pytest's items of one share, in their order. Each share has all that are marked `learning`."""
-    others = [item for item in items if not item.get_closest_marker("learning")]
+    """pytest's items of one share, in their order. Each share has all that are marked `learning` or `full`."""
+    others = [item for item in items if not any(map(item.get_closest_marker, ("learning", "full")))]
     left_out = set(others) - set(others[turn])
     return [item for item in items if item not in left_out]
 

@@ -19,13 +19,16 @@ from tests.support.tiers import at_release, release_except
 @pytest.mark.parametrize("size", release_except(["small", "large"], "small"))
 def test_named(size): pass
 
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("mode", [at_release("z"), "a", "b", "c"])
 @pytest.mark.parametrize("seed", [0, 1])
 def test_crossed(seed, mode): pass
 
 @pytest.mark.release
 def test_whole(): pass
+
+@pytest.mark.costly
+def test_heavy(): pass
 
 def test_promised(): pytest.skip()
 def test_other(): pytest.skip()
@@ -48,7 +51,7 @@ def test_a_case_that_ci_keeps_cannot_disappear_unnoticed():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["named[large]", "named[renamed]", "crossed[0-c]", "whole"])
+@pytest.mark.parametrize("name", ["named[large]", "named[renamed]", "crossed[0-c]", "whole", "heavy"])
 def test_the_test_of_a_promise_cannot_leave_ci(tmp_path, name):
     output = run(tmp_path, "named", name)
     assert f"CI does not run test_suite.py::test_{name};" in output and "passed" not in output
@@ -71,7 +74,12 @@ def test_a_run_names_a_skipped_promise(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("tier", "cases"), [("not release", {"0-a", "0-b", "1-c"}), ("release", {"0-z", "1-z", "0-c", "1-a", "1-b"})]
+    ("tier", "cases"),
+    [
+        ("not release", {"crossed[0-a]", "crossed[0-b]", "crossed[1-c]"}),
+        ("full", {"crossed[0-c]", "crossed[1-a]", "crossed[1-b]", "heavy"}),
+        ("release and not full", {"crossed[0-z]", "crossed[1-z]"}),
+    ],
 )
-def test_ci_runs_cases_with_all_values_and_the_release_tier_runs_the_others(tmp_path, tier, cases):
-    assert set(re.findall(r"PASSED \S+crossed\[(\S+)]", run(tmp_path, tier=tier))) == cases
+def test_ci_runs_cases_with_all_values_and_the_full_tier_runs_the_others(tmp_path, tier, cases):
+    assert set(re.findall(r"PASSED \S+::test_(crossed\S+|heavy)", run(tmp_path, tier=tier))) == cases

@@ -100,8 +100,9 @@ def test_successive_shares_have_each_case_once():
     assert sorted(case for day in range(20_003, 20_008) for case in cases[share(f"{day}/5")]) == cases
 
 
-def test_every_share_has_all_learning_tests():
-    items = [mock.Mock(get_closest_marker={"learning": number % 4 == 0}.get) for number in range(12)]
+@pytest.mark.parametrize("marker", ["learning", "full"])
+def test_every_share_has_all_learning_and_costly_tests(marker):
+    items = [mock.Mock(get_closest_marker={marker: number % 4 == 0}.get) for number in range(12)]
     shares = [of_tests(items, share(f"{day}/5")) for day in range(5)]
     assert [sum(item in one for one in shares) for item in items] == [5, 1, 1, 1] * 3
 

@@ -1,6 +1,6 @@
 """Marks single cases of a test for the release tier. `pyproject.toml` defines the tiers' markers.
 
-As a pytest plugin it applies the marker `cases_in_ci(N)`.
+As a pytest plugin it applies the marker `costly`.
 """
 
 import pytest
@@ -27,10 +27,10 @@ def at_release(*values):
 def most_varied(cases: list[dict], count: int) -> list[int]:
     """The positions of `count` cases. Each adds the most new values, and is otherwise farthest from those before it."""
     values = [{(name, repr(value)) for name, value in case.items()} for case in cases]
-    chosen, seen = [0], values[0]
+    chosen, seen = [], set()
 
     def novelty(position: int) -> tuple[int, int]:
-        return len(values[position] - seen), min(abs(position - one) for one in chosen)
+        return len(values[position] - seen), min((abs(position - one) for one in chosen), default=0)
 
     while len(chosen) < min(count, len(cases)):
         chosen.append(max(range(len(cases)), key=novelty))
@@ -42,11 +42,12 @@ def most_varied(cases: list[dict], count: int) -> list[int]:
 def pytest_pycollect_makeitem():
     """Mark the cases before `tests.support.promises` checks them, and before the command line selects some."""
     made = yield
-    cases = [one for one in made if not one.get_closest_marker("release")] if isinstance(made, list) else []
-    marker = cases[0].get_closest_marker("cases_in_ci") if cases else None
-    if marker is not None:
-        chosen = most_varied([case.callspec.params for case in cases], *marker.args)
-        for position, case in enumerate(cases):
-            if position not in chosen:
-                case.add_marker("release")
+    cases = made if isinstance(made, list) else []
+    cases = [one for one in cases if one.get_closest_marker("costly") and not one.get_closest_marker("release")]
+    count = cases[0].get_closest_marker("costly").kwargs.get("in_ci", 0) if cases else 0
+    chosen = most_varied([case.callspec.params for case in cases], count) if count else []
+    for position, case in enumerate(cases):
+        if position not in chosen:
+            case.add_marker("full")
+            case.add_marker("release")
     return made

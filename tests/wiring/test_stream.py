@@ -70,6 +70,7 @@ def replay(initial, steps, work):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("route", ["direct", "all_reduce"])
 def test_unequal_workers_end_bitwise_equal_with_the_model_that_their_records_give(tmp_path, redis_url, route):
     mode = {"name": "streaming_diloco", "route": route, "codec": "raw", "parts": PARTS, "slack": SLACK}

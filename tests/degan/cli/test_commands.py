@@ -165,6 +165,7 @@ def quick_classifier(monkeypatch):
     monkeypatch.setattr(feature_classifier, "load_or_train", untrained)
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("ending", ["onnx", "pt2", "safetensors"])
 def test_export_and_compare(run, call, tmp_path, ending):
     code, out, _ = call(export, run, "--out", tmp_path / f"g.{ending}")
@@ -304,7 +305,7 @@ def test_light_imports_load_no_torch():
     assert ended.stdout == "False\n", ended.stderr
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("words", ["degan", "launch", "degan.worker", "degan generate"])
 def test_help_is_there_without_torch(words):
     ended = subprocess.run(
@@ -353,6 +354,7 @@ def test_a_classifier_generates_nothing(classified, call, tmp_path):
     assert code == 2 and "worker 0" in err and "classifier" in err and err.count("\n") == 1
 
 
+@pytest.mark.costly
 def test_a_shell_completes_commands_options_and_experiments(tmp_path):
     script = tmp_path / "degan.bash"
     ran = subprocess.run(

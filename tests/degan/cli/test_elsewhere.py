@@ -61,7 +61,7 @@ def measured(run, capsys, *words):
     return {line["metric"]: line for line in map(json.loads, capsys.readouterr().out.splitlines())}
 
 
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("parts", [[""], ["test"], ["train", "valid", "test"]])
 @pytest.mark.parametrize("classes", [tuple(SHADES), ("rare", "normal")])
 def test_all_images_of_another_hospital_are_measured_by_their_class_names(run, parts, classes, tmp_path, capsys):
@@ -78,6 +78,7 @@ def test_all_images_of_another_hospital_are_measured_by_their_class_names(run, p
     assert f"{len(files)} cases of {len(files) // 2} patients" in text and f"({12 * len(parts)}), rare " in text
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("is_of_organiser", [False, True])
 def test_the_patients_of_another_hospital_are_read_from_its_list(is_of_organiser, tmp_path, capsys):
     run = trained(tmp_path / "run", str(images(tmp_path / "home", 10)), data={"group_by": "none"})
@@ -111,6 +112,7 @@ def test_images_that_were_trained_on_are_left_out_elsewhere(run, suffix, tmp_pat
     assert found["cases"] == len(files) + 2, "two of the twenty were the run's test images"
 
 
+@pytest.mark.costly
 def test_each_site_has_its_own_test_data_and_the_report_has_every_model_at_every_site(tmp_path, capsys):
     held = {"north": ("ill", "normal"), "south": ("normal", "rare"), "west": ("ill", "rare")}
     for site, classes in held.items():

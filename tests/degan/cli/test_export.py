@@ -58,7 +58,7 @@ def test_the_folder_of_an_export_is_made(capsys, tmp_path):
     assert "file" in refused(capsys, tmp_path / "file" / "generator.safetensors")
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_onnx_refuses_a_network_that_replaces_its_parameters(tmp_path):
     """torch's exporter would end the process with a segmentation fault."""
     pytest.importorskip("onnxruntime")
@@ -107,7 +107,7 @@ def metadata_of(file) -> dict[str, str]:
         }
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("ending", export.KINDS)
 def test_an_export_names_its_classes_and_its_input(named, tmp_path, ending):
     if ending == ".onnx":

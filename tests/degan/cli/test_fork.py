@@ -34,7 +34,7 @@ def train(run):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("name", sorted(cases.FOLDERS.keys() - {"gossip"}))
 def test_a_fork_without_changes_trains_as_a_resume_from_that_step(tmp_path, name):
     run, new = shutil.copytree(FOLDERS / name, tmp_path / "run"), tmp_path / "new"
@@ -93,7 +93,7 @@ def test_a_resume_at_another_rate_names_the_fork(tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("mode", "words"), [("partial_exchange", []), ("gossip", ["--step", "7"])])
 def test_hosts_that_fork_their_own_folders_meet(tmp_path, redis_url, capsys, request, mode, words):
     def run_all(name, commands, scripts=(None, None)):

@@ -72,6 +72,7 @@ def test_one_file_equals_its_folder(tmp_path, suffix, dtype):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("name", ["data/{}-0000{}-of-00002", "pets-{}-00000{}", "default/{}/000{}"])
 @pytest.mark.parametrize("suffix", ["zip", "tar", "parquet"])
 def test_shards_equal_their_folder(tmp_path, suffix, name):
@@ -296,7 +297,7 @@ def test_a_changed_shard_is_listed_again(tmp_path, suffix):
         everything(sources[0])
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_resume_with_another_shard_and_predict(tmp_path, capsys):
     site = Site(tmp_path, capsys)
     site.root = tmp_path / "shards"

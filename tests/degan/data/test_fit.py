@@ -141,6 +141,7 @@ def test_stretched_data_is_generated_in_its_first_proportions(run, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("suffix", [".safetensors", ".pt2", ".onnx"])
 def test_an_export_keeps_the_proportions(run, suffix, tmp_path):
     file = tmp_path / f"model{suffix}"

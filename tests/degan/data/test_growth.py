@@ -121,6 +121,7 @@ def test_new_images_change_neither_the_channels_nor_the_range(site):
     assert code == 0 and "1 channel" in log and "0 to 4095" in log
 
 
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("change", ["class", "content", "folder"])
 def test_other_data_is_refused_with_the_way_to_keep_the_weights(site, change):
     site.train()
@@ -178,6 +179,7 @@ def test_a_new_run_starts_from_earlier_weights(site, networks):
         assert "model (init_from)" in setup.facts.keys() - plain.facts.keys()
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("name", ["folder", "digits"])
 def test_a_fine_tuned_run_outlives_its_source_and_remembers_it(site, tmp_path, name):
     data = {"name": name}

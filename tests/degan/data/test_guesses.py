@@ -83,6 +83,7 @@ def test_ordinary_images_with_the_names_of_masks_are_samples(root, names):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize("suffix", [".png", ".dcm", ".nii.gz"])
 @pytest.mark.parametrize(
     ("image", "mask", "pattern"),
@@ -376,7 +377,7 @@ def guessed(root):
         save(root / f"{n}_mask.png", outline(n % 8))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_new_experiment_has_the_guesses_as_settings(root, tmp_path, monkeypatch):
     for name, value in {"HF_HUB_OFFLINE": 1, "HF_HUB_CACHE": tmp_path / "hub"}.items():
         monkeypatch.setenv(name, str(value))

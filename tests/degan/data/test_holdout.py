@@ -298,7 +298,7 @@ def test_the_test_images_of_a_patient_are_one_group(root):
     assert load(folder_of(root), 8, "test").groups.tolist() == [0, 0, 0, 1, 1, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_verdict_counts_a_patient_once(root, tmp_path):
     rows = [(f"{n}.png", n // 12, "ab"[n % 2], "test" if n >= 24 else "train") for n in range(48)]
     listed(root, "file,patient,label,split", rows)

@@ -197,8 +197,7 @@ def trained(role, data, out, steps=1, **more):
     return dataset(Saved.load(out, None).settings.data)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("role", ["model", "classifier"])
 def test_a_warm_start_tests_on_nothing_that_was_trained_on(role, tmp_path):
     whole, start = TensorDataset(INPUTS, LABELS), {"init_from": str(tmp_path / "first")}

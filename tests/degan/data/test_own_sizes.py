@@ -37,7 +37,7 @@ def settings_of(size, **learner) -> degan.settings.Experiment:
     return degan.settings.build({"name": "sizes", "data": {"name": "own", "batch_size": 8}, "run": run, **learner})
 
 
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("conditional", [False, True])
 def test_a_pair_trains_and_is_measured(size, conditional):
@@ -57,7 +57,7 @@ def test_a_pair_trains_and_is_measured(size, conditional):
     assert sheet.ndim == 3 and max(sheet.shape) <= 2 * 128 + 1
 
 
-@pytest.mark.cases_in_ci(6)
+@pytest.mark.costly(in_ci=6)
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", ["cnn", "gn_lenet", "resnet", "mlp", "logistic"])
 def test_a_classifier_trains_and_is_measured(size, name):

@@ -135,6 +135,7 @@ def test_a_data_set_is_what_stored_runs_know(tmp_path, name):
     assert record(make(tmp_path / "data"), size) == json.loads(RECORDS.read_text(encoding="utf-8"))[name]
 
 
+@pytest.mark.costly
 @pytest.mark.skipif("DEGAN_TEST_DATA" not in os.environ, reason="DEGAN_TEST_DATA names no folder with MNIST")
 def test_mnist_is_what_stored_runs_know():
     data = Data(name="mnist", root=os.environ["DEGAN_TEST_DATA"])

@@ -80,7 +80,7 @@ def test_a_validation_folder_that_cannot_be_read_stops_no_run(tmp_path):
     assert not found.valid and any("validation part is not used" in line for line in found.warnings)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_resume_with_more_images_validates_on_nothing_that_was_trained_on(tmp_path, capsys):
     site = Site(tmp_path, capsys)
     site.add(range(20, 40))

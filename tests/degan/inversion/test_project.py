@@ -118,7 +118,7 @@ def assert_pairs(out, drawn):
     return pairs[:56:7, :56:7]
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("pixels_only", [True, False])
 def test_own_samples_are_recovered_with_their_classes(custom, resnet, pixels_only):
     own = custom.generate(seeds="1-7")
@@ -135,6 +135,7 @@ def test_the_search_starts_from_the_nearest_of_many_samples(custom):
     assert custom.project(own, pixels_only=True, iterations=0)["errors"].mean() < errors.min(axis=1).mean()
 
 
+@pytest.mark.costly
 def test_a_result_is_bitwise_the_same_among_other_images(custom, resnet):
     files = sorted(data_of(custom).glob("*/*.png"))[:19]
     together = custom.project(files, iterations=8)
@@ -157,6 +158,7 @@ def test_the_loss_has_the_features_of_torchvisions_resnet(resnet):
     assert loss.between(images[:, :1, :9], loss.features(images[:, :1, :9])).tolist() == [0, 0]
 
 
+@pytest.mark.costly
 def test_without_the_weights_the_pixels_are_compared(custom, resnet, monkeypatch, caplog):
     def fail(name):
         raise WeightsError("the hub cannot be reached")
@@ -169,6 +171,7 @@ def test_without_the_weights_the_pixels_are_compared(custom, resnet, monkeypatch
     assert "the hub cannot be reached" in caplog.text
 
 
+@pytest.mark.costly
 def test_classes_can_be_given(custom, tmp_path, caplog):
     assert set(custom.project(data_of(custom) / "ant", label="cat", **FAST)["labels"]) == {2}
     assert set(custom.project(data_of(custom) / "bee", class_folders=True, **FAST)["labels"]) == {1}
@@ -236,7 +239,7 @@ class Centre(nn.Module):
         return hidden - hidden.mean(dim=0)
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("layer", [Noise, Centre])
 def test_a_generator_with_noise_or_batch_statistics_is_inverted_as_generate_runs_it(layer, tmp_path):
     run = trained(tmp_path, lambda: Generator(layer))

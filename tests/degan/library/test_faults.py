@@ -199,6 +199,7 @@ def test_rounds_keep_their_invariant(name, fault, place, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("name", ["scaffold", "diloco"])
 def test_the_next_leader_continues_with_all_shared_vectors(name, place, monkeypatch):
@@ -295,6 +296,7 @@ def test_graphs_keep_their_invariant(name, fault, place, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("name", "fault", "place"),
     release_except(
@@ -346,6 +348,7 @@ def test_push_sum_keeps_its_mass_and_sparseloco_its_common_step(name, fault, pla
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(
     "mode",
@@ -375,7 +378,7 @@ class Hub(MemoryHub):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(6)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("name", "fault", "place"), cases(AT_THE_END))
 def test_the_end_is_made_of_those_that_came(name, fault, place, monkeypatch, tmp_path):
     kind = class_of(name)
@@ -474,7 +477,7 @@ def test_the_end_is_made_of_those_that_came(name, fault, place, monkeypatch, tmp
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "mode",
     [

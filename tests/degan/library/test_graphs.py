@@ -87,6 +87,7 @@ def test_choco_moves_by_what_the_neighbours_know_of_each_other():
     assert_follows(Team(settings).run().weights, models, hand.first)
 
 
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("graph", [{"kind": "epidemic", "degree": 2}, {"kind": "star"}, None])
 def test_push_sum_splits_numerator_and_mass_among_the_readers(graph):
     settings = settings_of("push_sum", **({"graph": graph} if graph else {}))
@@ -128,6 +129,7 @@ def test_sparseloco_sends_the_largest_values_of_each_layer_and_keeps_the_rest(mo
     assert_follows(weights, model, hand.first)
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("name", ["choco", "epidemic_learning"])
 def test_neutral_settings_are_dpsgd(name):
     whole = {"choco": {"share": {"kind": "choco", "fraction": 1.0, "step_size": 1.0}, "graph": RING}}

@@ -162,6 +162,7 @@ def test_fedadam_is_torchs_adam_long_after_its_beginning():
     assert_follows(Team(settings).run().weights, model.detach().numpy(), hand.first)
 
 
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize(
     ("name", "neutral"),
     [

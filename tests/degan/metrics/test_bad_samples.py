@@ -51,12 +51,13 @@ def figures_of(request):
     return functools.cache(lambda name: likeness.of_values(comparison.measure([sets[name]])))
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_other_real_images_pass_every_figure(figures_of):
     figures = figures_of("real")
     assert min(figures.proximity.value, figures.proximity.real) > 0.8 and not figures.sentence
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "name", ["blobs", "noise", "blur", "one repeated image", "one training image", "one jittered training image"]
 )

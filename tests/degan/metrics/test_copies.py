@@ -41,7 +41,7 @@ def check():
     return CopyCheck(as_batch(TRAINING))
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("shape", [(3, 32, 32), (1, 28, 28), (1, 32, 48)])
 @pytest.mark.parametrize("duplicates", [1, 5])
 def test_changed_copies_are_found_and_new_images_are_not(shape, duplicates):

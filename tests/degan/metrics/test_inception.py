@@ -57,7 +57,7 @@ def file(weights, tmp_path_factory):
     return path
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_grey_images_and_the_callers_random_numbers(inception, file):
     torch.manual_seed(5)
     before = torch.random.get_rng_state()
@@ -78,7 +78,7 @@ def test_without_torch_fidelity_its_extra_is_named(inception, file, monkeypatch)
         inception.InceptionFeatures(file)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_wrong_weights_file_is_one_clear_line(inception, weights, tmp_path):
     def words(name):
         with pytest.raises(WeightsError) as caught, warnings.catch_warnings():
@@ -104,7 +104,7 @@ def test_a_wrong_weights_file_is_one_clear_line(inception, weights, tmp_path):
     assert 'Unexpected key(s) in state_dict: "extra"' in words("extra.pth")
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_published_file_loads_in_its_old_format(inception, weights, tmp_path, monkeypatch):
     file = tmp_path / "published.pth"
     torch.save(weights, file, _use_new_zipfile_serialization=False)
@@ -132,7 +132,7 @@ def experiment(name):
     return Experiment(name="try", data=Data(name=name), model=Mlp(image_size=8), run=Run(evaluate_samples=4))
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_the_inception_metrics_follow_those_of_the_classifier(inception, cache, file, monkeypatch):
     # There are few images because Inception is slow.
     digits = {part: load(Data(name="digits"), 8, part) for part in ("train", "test")}

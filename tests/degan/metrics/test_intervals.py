@@ -36,6 +36,7 @@ def test_few_patients_and_constant_figures_have_none():
     assert intervals.with_doubt(BatchMean(1.0, ""), np.arange(50)).bounds is None
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("is_whole", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_the_truth_is_covered_where_the_cases_of_a_patient_agree(is_whole):
     random, covered = np.random.default_rng(1), 0

@@ -151,6 +151,7 @@ def test_samples_that_are_not_finite_have_no_figures():
     assert "not finite" in likeness.of_values(values).warning and "longer" not in likeness.of_values(values).warning
 
 
+@pytest.mark.costly
 def test_the_evaluator_matches_the_classes_that_a_generator_draws_and_ranks_by_the_distance(monkeypatch):
     train = source(np.repeat(range(4), (12, 150, 12, 30)), 1)
     valid, test = source(np.arange(40) % 4, 2), source(np.arange(40) % 4, 3)
@@ -176,8 +177,7 @@ def test_the_evaluator_matches_the_classes_that_a_generator_draws_and_ranks_by_t
     assert (values["reference_dinov2_fast"], values["copies256_training"]) == (70, 1)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(("mode", "evaluators"), [("partial_exchange", {0}), ("local", {0, 1})])
 def test_one_worker_evaluates_a_shared_model(tmp_path, monkeypatch, mode, evaluators):
     monkeypatch.setattr(evaluate, "Dinov2", lambda device, side: Pixels())

@@ -145,7 +145,7 @@ def test_it_learns_the_digits_and_gives_64_features(digits, trained):
     assert torch.allclose(alone, features, atol=1e-5), "a sample's features do not depend on those beside it"
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_it_is_cached_and_the_callers_random_state_is_untouched(digits, trained, cache, monkeypatch):
     torch.manual_seed(77)
     np.random.seed(77)
@@ -167,6 +167,7 @@ def test_it_is_cached_and_the_callers_random_state_is_untouched(digits, trained,
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("damage", ["cut", "flipped", "foreign"])
 def test_a_damaged_cache_file_is_trained_again(cache, damage, caplog):
     train = ImageSource(np.random.default_rng(0).integers(0, 256, (40, 1, 8, 8)), np.arange(40) % 2, ["a", "b"])
@@ -202,7 +203,7 @@ def ask(folder: str, number: int) -> None:
     logging.info("sum %r", sum(float(p.double().sum()) for p in classifiers.load_or_train(train).parameters()))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_two_processes_that_ask_at_once_train_once(cache, tmp_path):
     askers = [Fork(ask, str(tmp_path), number) for number in range(2)]
     logs = [tmp_path / f"{number}.txt" for number in range(2)]
@@ -325,7 +326,7 @@ def test_missing_modes_and_wrong_samples_are_seen(ring):
     assert values(ring.evaluate(feed(noise)))["fid600_classifier"] > 10 * floor
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_places_of_the_grid_are_told_apart(cache):
     evaluator = Evaluator(dataset, experiment("gaussian-grid"))
     train = load(Data(name="gaussian-grid"), 28, "train")

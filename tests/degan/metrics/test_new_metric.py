@@ -39,7 +39,7 @@ def test_each_row_that_reads_something_has_its_function():
     assert all(callable(getattr(measures, kind.family)) for kind in metrics.KINDS if kind.reads)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_row_and_a_function_are_a_metric_everywhere(tmp_path):
     for package in ("config", "peers", "degan", "launch"):
         shutil.copytree(ROOT / package, tmp_path / package)

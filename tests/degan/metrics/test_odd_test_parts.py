@@ -61,7 +61,7 @@ def test_the_classes_of_a_sorted_part_are_all_measured_by_a_classifier(monkeypat
     assert rows.sum() == 100 and rows[3, 0] == rows[3].sum() > 10 and share.value == np.trace(rows) / 100
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_classifier_of_the_metrics_learns_sorted_data():
     labels = np.repeat(np.arange(3), 100)
     random = np.random.default_rng(0)

@@ -43,6 +43,7 @@ def setup_on(device, tmp_path, network, *changes):
     return build_setup(degan.settings.load("smoke", [*GAN, f"device={device}", *changes]), 0)
 
 
+@pytest.mark.costly
 @on_device
 def test_an_evaluation_has_the_metrics_of_the_cpu_and_fetches_no_samples(device, tmp_path, monkeypatch):
     monkeypatch.setattr("degan.metrics.copies.MAX_HELD_OUT", 10)

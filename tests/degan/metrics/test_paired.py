@@ -54,6 +54,7 @@ def test_the_images_of_one_person_count_once():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("seeds", "spread"), [(1, 0.0), (3, 0.025)])
 def test_the_interval_covers_the_true_difference(seeds, spread):
     """With a spread, the seed of each training moves its accuracy by more than the test samples do."""
@@ -84,7 +85,7 @@ def aurocs(trial):
     return [intervals.statistic("AUROC", trial.labels, scores) for scores in trial.scores]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_interval_of_an_auroc_is_that_of_a_paired_bootstrap_of_the_patients():
     trial = intervals.simulated(np.random.default_rng(1), 150, (4, 4), (1.0, 1.3))
 
@@ -99,6 +100,7 @@ def test_the_interval_of_an_auroc_is_that_of_a_paired_bootstrap_of_the_patients(
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("metric", intervals.METRICS)
 @pytest.mark.parametrize("patients", [4, 30])
 def test_without_a_true_difference_one_verdict_in_twenty_claims_one(metric, patients, monkeypatch):

@@ -25,6 +25,7 @@ def short_trainings(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("shape", [(1, 1, 1), (3, 8, 8), (5, 40, 17), (7,), (3, 4)])
 def test_it_learns_any_shape_by_its_own_seed_alone(shape):
     labels = torch.arange(60) % 2
@@ -41,7 +42,7 @@ def test_it_learns_any_shape_by_its_own_seed_alone(shape):
         assert torch.equal(same, network(samples)) and not torch.equal(other, same)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @tiny_blocks("degan.metrics", 37)
 def test_only_samples_of_the_right_class_are_useful():
     settings = degan.settings.load("smoke", WORDS)

@@ -72,7 +72,7 @@ def of_batch(model, batch):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("batch_size", [1, 8])
 @pytest.mark.parametrize("seed", range(6))
 def test_a_rate_of_one_class_is_no_mean_over_a_part_whose_batches_have_one_class(seed, batch_size):

@@ -47,8 +47,7 @@ def dark_and_bright(random: np.random.Generator) -> Batch:
     return Batch(samples, labels)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("is_bred", [False, True])
 def test_a_pair_learns_which_picture_belongs_to_a_class(is_bred):
     """By the steps of all modes, and by those of a cell."""

@@ -125,8 +125,7 @@ def test_optional_labels_keep_the_tensors_of_stored_runs_and_are_named(caplog):
     assert "places.weight" in generator.state_dict() and "gets no `labels`" in caplog.text
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("generator", "discriminator", "inputs"),
     [

@@ -233,7 +233,7 @@ def test_the_step_of_a_classifier_gets_its_outputs_as_they_are():
     torch.testing.assert_close(seen[-1].sum(dim=1), torch.ones(16))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.filterwarnings("ignore")
 def test_a_real_lightning_module_ends_with_the_weights_and_metrics_of_its_trainer(tmp_path):
     import lightning

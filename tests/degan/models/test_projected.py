@@ -208,8 +208,7 @@ def test_the_class_gain_is_a_factor_on_the_rows_of_the_classes():
     assert torch.equal(plain(latents), gained(latents))
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(("before", "after"), [(10, 1), (1, 10)])
 def test_a_warm_start_with_another_class_gain_keeps_the_samples(tmp_path, caplog, before, after):
     run, alone = tmp_path / "run", {"conditional": True, "peers": 1, "mode": {"name": "local"}}
@@ -264,7 +263,7 @@ def test_kept_and_shared_features_give_the_gradient_of_plain_passes(monkeypatch)
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("size", "channels", "more"),
     [
@@ -284,6 +283,7 @@ def test_each_size_and_penalty_trains_both_networks(size, channels, more):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("size", [32, 256])
 def test_every_weight_of_the_large_networks_trains(size):
     model = {"image_size": size, "noise": True, "min_width": 9, "depth": 2, "scales": 5, "self_modulation": True}
@@ -349,7 +349,7 @@ def test_the_settings_shape_the_networks():
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -404,7 +404,7 @@ class ChannelsLastWatch(TorchDispatchMode):
         return kernel(*args, **kwargs or {})
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_device_with_faulty_channels_last_kernels_gets_the_same_step_without_them(monkeypatch):
     def step():
         torch.manual_seed(0)

@@ -65,8 +65,7 @@ def test_the_route_changes_no_weight(mode, networks, tmp_path):
             np.testing.assert_allclose(reduced[name], other[name], atol=1e-5, err_msg=name)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "mode",
     [
@@ -183,6 +182,7 @@ def test_an_algorithm_keeps_its_own_use_of_the_name(algorithm):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "mode", [{"name": "federated", **ROUNDS}, {"name": "partial_exchange", "parts": 1, "codec": "raw"}]
 )

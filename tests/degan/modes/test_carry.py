@@ -22,6 +22,7 @@ class FullyConnected(Fleet):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("route", ["leader", "all_reduce"])
 @pytest.mark.parametrize("state", ["carry", "keep"])
 def test_a_joiner_has_the_outer_momentum_and_with_carry_a_peers_adam(route, state):

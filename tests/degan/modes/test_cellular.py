@@ -108,7 +108,7 @@ def test_mutation_keeps_only_what_lowers_the_loss(order):
     assert len(noted) == 160 and sum(after < before for before, after in zip(tried[::2], tried[1::2], strict=True)) > 5
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_an_estimated_gradient_is_that_of_backpropagation():
     small = {"model": {"name": "mlp", "latent": 4, "hidden": 4}}
     settings = experiment(1, small, **PLAIN, training={"kind": "es", "sigma": 1e-3, "pairs": 500})
@@ -158,8 +158,7 @@ def test_the_neighbours_are_at_the_sides_of_a_cell():
     assert grid_of(experiment(16, radius=2)).degree(0) == 10
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "mode",
     [
@@ -216,7 +215,7 @@ def test_without_a_neighbourhood_nothing_travels_but_the_census():
 # --- ends and returns --------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_resumed_grid_goes_on_as_if_nothing_had_happened():
     settings = experiment(4, population=2, replacement="plus")
     whole = Grid(settings).run(5)
@@ -250,7 +249,7 @@ def test_a_resumed_grid_goes_on_as_if_nothing_had_happened():
         close(second.modes)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_dead_cell_leaves_its_individuals_and_the_others_end():
     settings = experiment(9, slack=None, more={"bus": {"lease_s": 4.0, "finish_timeout_s": 5}})
     grid, gone = Grid(settings), threading.Event()
@@ -276,6 +275,7 @@ def test_a_dead_cell_leaves_its_individuals_and_the_others_end():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("poison", ["census", "not finite", "huge"])
 def test_no_neighbour_can_stop_a_cell(poison):
     settings = experiment(4, replacement="comma", tournament=1)

@@ -55,7 +55,7 @@ def assert_same(one, other, but=()):
             assert torch.equal(found[name], expected[name]), name
 
 
-@pytest.mark.cases_in_ci(9)
+@pytest.mark.costly(in_ci=9)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     "block",
@@ -76,6 +76,7 @@ def test_one_worker_is_the_local_mode(kind, block):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_synchronous_gradients_are_one_process_that_averages(kind):
     workers, steps = 3, 4
@@ -157,7 +158,7 @@ def test_a_leader_that_does_not_train_shows_the_mean_of_the_members_losses():
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -175,6 +176,7 @@ def test_a_run_that_is_resumed_ends_with_the_bits_of_the_undisturbed_one(tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("share", ["topk", "random", "wavelet", "choco"])
 def test_a_resumed_run_knows_what_the_neighbours_know(tmp_path, share):
     check_resumed(tmp_path, "mlp", {"name": "gossip", "graph": {"kind": "ring"}, "share": {"kind": share}})

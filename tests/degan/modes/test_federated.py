@@ -55,6 +55,7 @@ def test_one_local_sgd_step_on_equal_shards_is_a_step_on_the_union(request, back
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("order", ["generator_first", "discriminator_first"])
 @pytest.mark.parametrize("model", ["mlp", "dcgan"])
 def test_one_worker_trains_as_if_it_were_alone(order, model):
@@ -71,7 +72,7 @@ def test_one_worker_trains_as_if_it_were_alone(order, model):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("state", ["keep", "reset", "average"])
 @pytest.mark.parametrize("backend", ["memory", "redis"])
 def test_a_round_is_the_weighted_mean_of_what_the_workers_made_of_the_model(request, state, backend):
@@ -158,7 +159,7 @@ def test_a_leader_that_does_not_train_still_leads():
 
 
 @pytest.mark.parametrize("backend", ["memory", "redis"])
-@pytest.mark.slow
+@pytest.mark.costly
 def test_predicted_bytes_are_the_measured_ones(request, backend):
     settings = experiment(4, "lsgan", local_steps=1, cohort=2, leaders=2, batch=2)
     fleet = Fleet(settings, make_buses(request, backend, 4), sync_points=(2,))
@@ -237,6 +238,7 @@ def test_a_step_whose_gradient_is_not_finite_is_skipped_where_it_is_taken():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("rule", ["clipped_mean", "median", "trimmed_mean", "centered_clip"])
 def test_a_robust_rule_bears_a_byzantine_model(rule):
     """With the rule the model is nearer to that of a clean run than with the mean, and the same for all."""

@@ -203,6 +203,7 @@ def test_a_worker_outside_the_cohort_goes_on_where_the_model_is(state):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("rule", "byzantine", "by_rule"),
     [

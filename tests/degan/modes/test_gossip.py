@@ -23,7 +23,7 @@ SEEDED = {"std": 0.5, "seed": 3}
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(6)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("codec", ["raw", "float16", "bfloat16", "int8"])
 @pytest.mark.parametrize("graph", [RING, STAR, {"kind": "regular", "degree": 3, "dynamic": True}], ids=str)
 def test_the_mean_of_all_workers_stays_where_it_is(graph, codec):
@@ -66,7 +66,7 @@ def test_chebyshev_is_the_polynomial_of_the_graphs_weights(graph):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -205,7 +205,7 @@ def test_every_setting_of_a_graph_makes_the_graph(path, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("kind", ["gaussian", "muffliato", "zip", "anticorrelated"])
 def test_every_setting_of_a_noise_makes_the_noise(kind):
     def trained(**noise):
@@ -218,6 +218,7 @@ def test_every_setting_of_a_noise_makes_the_noise(kind):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("path", [path for path in leaves() if path.startswith("mode[gossip].share")])
 def test_every_setting_of_a_share_changes_what_travels(path):
     kind, key = path.removeprefix("mode[gossip].share[").split("].")
@@ -231,6 +232,7 @@ def test_every_setting_of_a_share_changes_what_travels(path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("kind", ["topk", "random", "wavelet", "choco"])
 def test_a_share_of_all_weights_is_the_average_of_all_weights(kind):
     share = {"kind": kind} | ({"fractions": [1.0]} if kind == "wavelet" else {"fraction": 1.0})

@@ -26,6 +26,7 @@ def distance(one, other, network=""):
     return max(float((one[name] - other[name]).abs().max()) for name in names)
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "networks"),
     [
@@ -53,6 +54,7 @@ def test_local_tensors_come_from_the_same_worker(tmp_path):
     assert all(distance(old, new) < 0.01 for old, new in zip(before, after, strict=True))
 
 
+@pytest.mark.costly
 def test_only_a_value_beside_a_recipe_gives_a_second_warm_start(tmp_path):
     plain = {"name": "init", "device": "cpu", "data": {"name": "digits", "batch_size": 4}, "conditional": True}
     plain |= {"model": {"name": "dcgan", "width": 4}, "run": {"steps": 1, "evaluate_every": 0, "snapshot_every": 0}}

@@ -99,8 +99,7 @@ def named(mode):
     return "-".join(str(mode[key]) for key in ("name", "exchange") if key in mode)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", AVERAGING, ids=named)
 def test_local_tensors_differ_between_workers_and_the_arena_has_the_same(mode, tmp_path):
     settings = experiment(mode, PRIVATE, checkpoint_every=3)
@@ -116,7 +115,7 @@ def test_local_tensors_differ_between_workers_and_the_arena_has_the_same(mode, t
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("networks", [GAN, PRIVATE], ids=["shared", "local"])
 @pytest.mark.parametrize("mode", AVERAGING, ids=named)
 def test_drawing_and_checkpointing_change_nothing(mode, networks, tmp_path):
@@ -124,8 +123,7 @@ def test_drawing_and_checkpointing_change_nothing(mode, networks, tmp_path):
     assert_sync_points_change_nothing(experiment(mode, networks), busy, tmp_path)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly
 @pytest.mark.parametrize("pattern", ["generator", "*.running_*"])
 @pytest.mark.parametrize("mode", [PARAMETERS, FEDERATED, GOSSIP, {"name": "parallel_sgd"}], ids=named)
 def test_a_whole_generator_or_only_statistics_may_be_local(mode, pattern):
@@ -182,6 +180,7 @@ def test_local_tensors_are_in_nothing_that_a_runner_can_send():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("mode", [PARAMETERS, GRADIENTS, FEDERATED | {"local_steps": 1}, GOSSIP], ids=named)
 @pytest.mark.parametrize("networks", [CLASSIFIER, {"model": GAN["model"]}], ids=["classifier", "gan"])
 def test_with_every_parameter_local_a_mode_is_the_local_mode(mode, networks):

@@ -374,6 +374,7 @@ def test_a_model_of_another_digest_is_not_taken_and_the_loss_is_said():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("standby", "reads"), [("on_demand", 0), (1, 7), (3, 2)])
 def test_a_worker_that_may_lead_reads_the_models_that_standby_names(standby, reads, monkeypatch):
     """Beside those of its own rounds: the second leader's bytes, and so the bytes of the whole fleet."""
@@ -427,7 +428,7 @@ def test_models_are_kept_as_long_as_somebody_may_read_them():
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "copies"), [({}, 1), ({"cohort": 2, "leaders": 1}, 3), ({"name": "diloco"}, 4), ({"codec": "float16"}, 1)]
 )

@@ -69,7 +69,7 @@ def test_a_member_that_dies_is_missing_from_its_round_only_and_returns(make, tmp
     assert last(run, 0)["void_rounds"] == 0
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("killed_after", [7, STEPS - 1])
 def test_the_only_leader_returns_and_leads_on(make, killed_after):
     run = make((*FEDERATED, "mode.leaders=1", "run.checkpoint_every=3"))
@@ -86,7 +86,7 @@ def test_the_only_leader_returns_and_leads_on(make, killed_after):
     ], "its own checkpoints are still there"
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "extra",
     [(), ("mode.sampling=balanced", "mode.weighting=kl", "mode.cohort=2")],
@@ -126,6 +126,7 @@ def test_every_worker_measures_and_draws_the_same_model(make):
     assert drawn == [Path(f"w{worker}") / f"fakes-{step:06d}.png" for worker in range(3) for step in (0, 6, 12)]
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("server", ["fake_url", "redis_url"])
 def test_either_server_will_do(tmp_path, request, server):
     run = Run(tmp_path, request.getfixturevalue(server), CALM, 3)

@@ -14,6 +14,7 @@ from tests.support.runners import new_runner, step_of
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("is_told_to_stop", [False, True])
 def test_a_joiner_in_the_very_last_round_ends_with_its_model(is_told_to_stop):
     """The model comes without a further round that would bring it."""

@@ -79,6 +79,7 @@ def test_each_gradient_is_taken_after_a_trial_step_with_the_pending_ones(monkeyp
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize(
     "block",
     [
@@ -95,6 +96,7 @@ def test_the_replicas_stay_bitwise_equal(block):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("parts", "slack"), [(3, 2), (2, 1), (2, 2)])
 def test_under_plain_sgd_it_equals_the_exchange_of_parameters(monkeypatch, parts, slack):
     """Each worker takes each gradient at the same weights, and the final models agree."""
@@ -122,7 +124,7 @@ def test_under_plain_sgd_it_equals_the_exchange_of_parameters(monkeypatch, parts
     assert error < 1e-4 and without > 0.1
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_with_nothing_pending_it_is_the_full_exchange():
     ahead, full = (
         train_fleet(experiment(WORKERS, own=own, parts=1, slack=0, codec="raw"), memory_buses(WORKERS), STEPS)
@@ -160,7 +162,7 @@ def test_alternating_updates_of_one_worker_are_those_of_the_local_mode(changes):
     assert_equal(final(pair), final(alone), but=("._u", "._v"))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_each_generator_answers_the_discriminator_after_the_step_with_its_own_workers_gradient():
     settings = experiment(WORKERS, "alternating", **ALTERNATING)
     pairs = [GanPair(settings, SHAPE, worker, torch.device("cpu")) for worker in range(WORKERS)]

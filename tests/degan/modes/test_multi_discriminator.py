@@ -41,7 +41,7 @@ def buses(request):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("model", "steps_of_d", "loss"),
     [
@@ -77,6 +77,7 @@ def gradient(pair: GanPair) -> np.ndarray:
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("model", "workers", "batches"), [("mlp", 3, 1), ("dcgan", 4, 2), ("mlp", 5, 3)])
 def test_the_generator_follows_the_mean_of_the_discriminators_losses(buses, model, workers, batches):
     """Plain descent steps by the gradient itself; each worker's own losses and discriminator are compared too."""
@@ -92,6 +93,7 @@ def test_the_generator_follows_the_mean_of_the_discriminators_losses(buses, mode
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_equal_discriminators_are_one(buses):
     """Workers with the same data hold the same discriminator, and the mean of equal losses is any of them."""
     several = Fleet(experiment(3, "dcgan"), buses(3), seeds=[100] * 3)
@@ -104,6 +106,7 @@ def test_equal_discriminators_are_one(buses):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("workers", [2, 4])
 def test_rounds_with_swaps_are_one_process(buses, workers):
     """There are six rounds with Adam; after every second one the discriminators change hands, with their moments."""
@@ -118,6 +121,7 @@ def test_rounds_with_swaps_are_one_process(buses, workers):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_all_hold_the_same_generator_at_a_sync_point(buses):
     """The leaders hold its moments as well."""
     fleet = Fleet(experiment(4, "dcgan", codec="int8", feedback_codec="float16", state_every=2), buses(4))
@@ -161,7 +165,7 @@ def spy_on_swaps(sent):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("has_moments", [True, False])
 def test_a_swap_moves_every_discriminator(buses, has_moments):
     workers, sent = 4, {}
@@ -179,7 +183,7 @@ def test_a_swap_moves_every_discriminator(buses, has_moments):
     assert [mode.stats()["swaps"] for mode in fleet.modes] == [1] * workers
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("silent", [0, 1])
 @pytest.mark.slow
 def test_a_worker_that_gets_none_keeps_its_own_and_the_run_goes_on(buses, silent):
@@ -256,6 +260,7 @@ def spoil(worker, at_step):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("worker", [0, 2])
 def test_a_feedback_that_is_not_finite_is_left_out(buses, worker):
     fleet = Fleet(experiment(3), buses(3), change=spoil(worker, 2))
@@ -280,6 +285,7 @@ def test_under_the_quorum_a_round_is_void(buses):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_bytes_are_those_of_the_formula(buses):
     """With swaps, states and a sync point, headers are less than a fiftieth."""
     settings = experiment(3, "dcgan", batch=64, codec="float16", feedback_codec="float16", swap_every=2, state_every=3)
@@ -292,6 +298,7 @@ def test_bytes_are_those_of_the_formula(buses):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_the_bytes_of_a_round_are_those_of_the_specification(buses):
     """Without sync points, states and swaps: down k b d, up b d, of two bytes a value; the leader gets (n - 1) b d."""
     rounds, values = 3, 64 * 32 * 32
@@ -310,6 +317,7 @@ def test_the_bytes_of_a_round_are_those_of_the_specification(buses):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("power", [0, -45, 40])
 @pytest.mark.parametrize(("codec", "tolerance"), [("float16", 2**-10), ("bfloat16", 2**-7), ("int8", 0.02)])
 def test_a_lossy_feedback_comes_close_wherever_its_values_lie(codec, tolerance, power):
@@ -361,6 +369,7 @@ def test_a_worker_that_is_behind_goes_on_with_the_newest_round(buses):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_a_slow_swap_is_taken_between_two_later_rounds(buses):
     """Worker 1's discriminator of round 2 leaves only when its taker has begun round 3 with its own."""
     settings = experiment(3, swap_every=2, deadline={"floor_s": 4.0, "ceiling_s": 4.0})

@@ -66,6 +66,7 @@ def clipped(rows):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("workers", "batches", "rule", "byzantine", "by_rule"),
     [
@@ -85,7 +86,7 @@ def test_a_robust_rule_stands_for_the_mean_over_the_feedbacks_to_one_batch(worke
     assert_like(fleet.pairs[0], hand.first, hand.first, begin_of(settings))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_step_that_is_no_number_leaves_the_discriminator_and_its_statistics_as_they_were():
     """In round 2 the reals of worker 1 are no numbers, in round 3 its feedback is none and counts as zeros."""
     settings = experiment(2, "dcgan", optimiser=SGD)

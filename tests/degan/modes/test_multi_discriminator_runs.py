@@ -59,6 +59,7 @@ def check(run: Run, expected: Run) -> None:
         assert last(run, worker)["swaps"] == 4
 
 
+@pytest.mark.costly
 def test_a_run_is_the_same_every_time(undisturbed, tmp_path, fake_url):
     """The second run is over fakeredis."""
     run = Run(tmp_path, fake_url, EXACTLY, workers=3)
@@ -69,6 +70,7 @@ def test_a_run_is_the_same_every_time(undisturbed, tmp_path, fake_url):
     check(run, undisturbed)
 
 
+@pytest.mark.costly
 def test_a_run_that_is_stopped_goes_on_as_if_nothing_had_been(make, undisturbed):
     run = make(*EXACTLY)
     ends([run.start(n, script={5: "usr2"} if n == 1 else None) for n in range(3)])
@@ -77,6 +79,7 @@ def test_a_run_that_is_stopped_goes_on_as_if_nothing_had_been(make, undisturbed)
     check(run, undisturbed)
 
 
+@pytest.mark.costly
 def test_a_run_that_was_killed_as_a_whole_goes_on_from_its_checkpoints(make, undisturbed):
     run = make(*EXACTLY)
     incarnations = [run.start(n, script={7: "kill"}) for n in range(3)]

@@ -81,6 +81,7 @@ def kept(url: str, settings: degan.settings.Experiment, worker: int) -> tuple[in
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("name", release_except(MODES, "gradients", "auto", "federated"))
 def test_a_redis_holds_no_more_than_the_stated_needs(redis_url, name):
     settings, pair = train(redis_url, MODES[name])
@@ -92,8 +93,7 @@ def test_a_redis_holds_no_more_than_the_stated_needs(redis_url, name):
         assert states <= needs.state_bytes + 4096
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("name", ["gradients", "federated", "gossip"])
 def test_the_stated_needs_are_no_more_than_a_run_comes_to(redis_url, name):
     """The bound is tight: a run that has filled its streams uses most of it."""

@@ -126,7 +126,7 @@ def test_a_lone_gan_with_a_late_refresh_never_waits_and_copies_no_part(device):
     assert 0 < of_all["bytes_to_host"] - 4 * covariances <= 15 * FIGURES_BYTES
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @on_device
 def test_corrections_stay_on_the_device(device):
     def team(name: str, local_steps: int, device) -> tuple[np.ndarray, dict]:

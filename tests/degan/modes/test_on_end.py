@@ -145,6 +145,7 @@ def test_a_site_that_is_stopped_before_the_bundles_come_has_not_finished(tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("codec", "lr", "is_raw"), [("float16", 1e-6, True), ("int8", 1e-4, True), ("int8", 0.01, False)]
 )
@@ -250,6 +251,7 @@ def test_what_an_algorithm_gives_decides_what_it_needs(tail):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize(
     ("algorithm", "problem"),
     [

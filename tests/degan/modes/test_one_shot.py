@@ -58,6 +58,7 @@ def test_bundles_can_be_attacked(whole, capsys):
     assert {line["attack"] for line in found} == {"threshold", "linkability"}
 
 
+@pytest.mark.costly
 def test_a_bundle_has_what_it_may(tmp_path):
     settings = experiment(2, codec="raw", share_histograms=False, students=[0])
     modes = live(settings, tmp_path)
@@ -67,11 +68,13 @@ def test_a_bundle_has_what_it_may(tmp_path):
     assert size <= read_lines(tmp_path / "w1" / "stats.jsonl")[-1]["sent_bytes"] < size + 4000
 
 
+@pytest.mark.costly
 def test_a_worker_that_trains_no_student_publishes_and_ends(tmp_path):
     live(experiment(3, students=[1]), tmp_path)
     assert [(tmp_path / f"w{worker}" / "student").exists() for worker in range(3)] == [False, True, False]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "when",
     [
@@ -107,6 +110,7 @@ def test_a_worker_that_dies_while_it_teaches_is_not_awaited_for_ever(tmp_path):
     assert (record["workers"], record["late"]) == ([0, 2], [1])
 
 
+@pytest.mark.costly
 def test_bundles_that_cannot_be_used_are_left_out_and_counted(tmp_path):
     def spoil(worker, mode):
         def own(original=mode.bundles.own):
@@ -165,7 +169,7 @@ def alone(tmp_path_factory):
     return files(out)
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_students_share_the_work_and_end_as_each_would_alone(alone, tmp_path, made, monkeypatch):
     # A student that begins before the others would rightly make their batches too.
     all_begin, make = threading.Barrier(3), Inverter.make
@@ -185,6 +189,7 @@ def test_students_share_the_work_and_end_as_each_would_alone(alone, tmp_path, ma
     )
 
 
+@pytest.mark.costly
 def test_the_share_of_a_dead_student_goes_to_the_others(alone, tmp_path, made):
     def tell(worker, text):
         if worker == 1 and text.startswith("images: batch 2 of"):

@@ -140,7 +140,7 @@ def test_synchronous_exchange_is_one_process_that_averages(request, backend):
     np.testing.assert_array_equal(pairs[0].statistics(), expected / np.float32(workers))
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("updates", ["simultaneous", "alternating"])
 @pytest.mark.parametrize("backend", ["memory", "redis"])
 def test_synchronous_parameters_are_one_process_that_averages_weights(request, updates, backend):
@@ -168,7 +168,7 @@ def test_synchronous_parameters_are_one_process_that_averages_weights(request, u
         assert_equal(final(pair), final(expected), but=("running",))
 
 
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize(
     "block",
     [
@@ -222,7 +222,7 @@ def test_parts_and_slack_still_apply_every_gradient():
         np.testing.assert_allclose(applied[worker], produced[0] + produced[1], rtol=1e-3, atol=1e-4)
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("loss", ["non_saturating", "least_squares", "hinge", "wasserstein_gp"])
 def test_every_loss_trains_synchronously(loss):
     settings = experiment(2, model="lsgan", loss=loss, parts=1, slack=0, codec="raw")

@@ -70,6 +70,7 @@ def live(fleet, steps, last_of_leader=None):
     return [(network_of(pair, "generator"), network_of(pair, "discriminator")) for pair in fleet.pairs]
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("last_of_leader", [None, 3])
 def test_md_gan_as_a_persons_own_algorithm_is_the_built_in_one(last_of_leader):
     """When the leader goes after the third round, both continue from the state after the second one."""

@@ -51,7 +51,7 @@ def final(run, worker):
     return joined(load_file(run / f"w{worker}/checkpoints/{STEPS:06d}/model.safetensors"))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("name", release_except(MODES, "fedper"))
 def test_the_weights_move_as_without_the_codec_and_a_resumed_run_ends_alike(name, tmp_path):
     settings = experiment(MODES[name])

@@ -28,7 +28,7 @@ ROUTES = pytest.mark.parametrize("route", [{}, REDUCED], ids=["direct", "all_red
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @ROUTES
 @pytest.mark.parametrize("networks", [CLASSIFIER, GAN], ids=["classifier", "gan"])
 def test_one_part_without_slack_equals_diloco(networks, route, tmp_path):
@@ -44,8 +44,7 @@ def test_one_part_without_slack_equals_diloco(networks, route, tmp_path):
             np.testing.assert_allclose(stream[name], rounds[name], rtol=0, atol=tolerance, err_msg=name)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @ROUTES
 def test_all_workers_end_alike_and_a_resumed_run_too(route, tmp_path):
     settings = experiment(STREAM | route | {"parts": 2, "codec": "int8"}, GAN, run=RUN | {"checkpoint_every": 3})
@@ -105,6 +104,7 @@ def passes(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize(
     "mode",
     [

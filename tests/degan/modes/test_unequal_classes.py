@@ -149,7 +149,7 @@ def test_the_latents_of_a_class_are_standard_normal(images, shape):
     assert latents.mean(0).abs().max() < 0.05 and (latents.T.cov() - torch.eye(6)).abs().max() < 0.05
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "mode",
     [
@@ -214,7 +214,7 @@ def test_a_joiner_ends_the_warm_start_with_the_others(route, tmp_path):
         assert not lines[-1]["banned"]
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_reconstruction_teaches_the_classes_in_a_few_batches():
     def error(**more):
         optimiser = {"generator_lr": 5e-3, "ema_decay": 0.5}
@@ -260,7 +260,7 @@ def test_with_own_classes_a_site_judges_only_what_it_holds(classes_fit_a_batch, 
         assert directions.any(dim=1).nonzero().flatten().tolist() == group
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_own_classes_over_a_bus_equals_its_simulation(tmp_path):
     settings = experiment({"name": "multi_discriminator", "own_classes": True}, keep_local=["discriminator"])
     live(settings, tmp_path)
@@ -304,7 +304,7 @@ def discriminator():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_drawing_from_a_custom_generator_with_noise_changes_no_weight(tmp_path):
     def weights(every):
         run = {"steps": 3, "evaluate_every": 0, "snapshot_every": every}

@@ -62,6 +62,7 @@ def test_a_name_that_is_no_hook_changes_nothing(plain, more, use, caplog):
     assert trained(use(plain + more)) == expected and "is not used" not in caplog.text
 
 
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize(
     ("more", "name"),
     [
@@ -102,6 +103,7 @@ def test_a_definition_that_cannot_be_its_hook_is_refused(text, message, use):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize(
     "text",
     [

@@ -183,6 +183,7 @@ def test_only_partial_exchange_is_partitioned():
     assert doctor_links.partitioned(degan.settings.load("detail", ["peers=4", "mode.name=federated"])) is None
 
 
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("kind", ["photos", "drawings"])
 @pytest.mark.parametrize(
     "overrides", [[], ["recipe_exchange=weight_parts", "mode.local_time_s=1"], ["recipe_exchange=whole_gradients"]]

@@ -19,7 +19,7 @@ POINTS = {"data": {"name": "gaussian-ring"}, "dataset": images(kind=None)}
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(6)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("name", MACHINES)
 @pytest.mark.parametrize("kind", ["photos", "drawings"])
 def test_every_plan_uses_the_machine_and_partitions_and_a_longer_one_is_larger(name, kind):
@@ -123,6 +123,7 @@ def test_a_lone_worker_has_the_best_settings_of_the_benchmark():
     )
 
 
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("kind", ["photos", "drawings"])
 @pytest.mark.parametrize(("workers", "count"), [(1, 200), (2, 200), (2, 3000), (4, 300_000)])
 def test_a_longer_plan_trains_with_the_same_values(kind, workers, count):
@@ -150,6 +151,7 @@ def test_the_size_follows_the_images_and_the_time(side, minutes, size):
     assert ("more detail" in said) == (minutes == 1)
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("workers", [1, 2, 4])
 def test_more_time_buys_a_larger_size_only_with_the_wider_generator(workers):
     plans = [

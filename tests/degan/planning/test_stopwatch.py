@@ -30,6 +30,7 @@ def test_a_batch_has_its_share_of_a_refresh_unless_a_device_trains_meanwhile(dev
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("mode", "is_captured"), [("partial_exchange", True), ("multi_discriminator", False)])
 @on_device
 def test_the_timed_step_is_captured_if_the_modes_own_is(device, mode, is_captured):

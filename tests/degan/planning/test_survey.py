@@ -113,7 +113,7 @@ def test_the_machine_has_the_devices_that_the_run_will_use(monkeypatch, kind, op
     assert (machine.device, machine.gpus, machine.unused_device) == expected
 
 
-@pytest.mark.release
+@pytest.mark.costly
 @on_device
 def test_a_plan_is_timed_on_the_device(device, monkeypatch):
     monkeypatch.setattr("degan.planning.survey.missing_weights", lambda *words: {pretrained.DINOV2: "offline"})
@@ -134,7 +134,7 @@ def test_a_time_is_that_of_the_workers_threads_unless_other_programs_stall_them(
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("suffix", ["jpg", "png", "npz"])
 @pytest.mark.parametrize(("marked", "channels"), [(None, 1), (37, 3), (85, 3)])
 def test_rgb_scans_train_in_grey_unless_one_has_colour(two_classes, tmp_path, suffix, marked, channels):
@@ -150,13 +150,14 @@ def test_rgb_scans_train_in_grey_unless_one_has_colour(two_classes, tmp_path, su
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("data", "epsilon"), [({"channels": 3}, None), ({}, 1.0)])
 def test_rgb_scans_stay_rgb_for_the_user_and_in_a_public_file(two_classes, tmp_path, data, epsilon):
     result = surveyed(scans_as_rgb(tmp_path / "scans", "jpg") | data, workers=2, mode="federated", epsilon=epsilon)
     assert result.blocks["data"]["channels"] == 3
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_without_the_weights_the_file_needs_none(shapes, tmp_path, monkeypatch, capsys):
     for name, value in {"HF_HUB_OFFLINE": 1, "HF_HUB_CACHE": tmp_path / "hub", "DEGAN_CACHE": tmp_path / "c"}.items():
         monkeypatch.setenv(name, str(value))

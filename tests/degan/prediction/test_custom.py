@@ -45,6 +45,7 @@ def regression(tmp_path, change=""):
     return train(tmp_path, settings, model=parts["model"], loss=parts["loss"], data=parts["dataset"]), code
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("ending", export.KINDS)
 def test_a_table_without_targets_passes_the_dataset(ending, predicted, tmp_path):
     run, code = regression(tmp_path)
@@ -73,6 +74,7 @@ def test_the_loss_prepares_the_inputs_also_after_another_run(tmp_path):
     assert "array#1: with outputs that are not finite" in run.predict(np.array([[0, 1], [np.nan, 1]])).notes[-1]
 
 
+@pytest.mark.costly
 def test_onnx_does_not_pass_over_what_the_loss_does(predicted, tmp_path):
     run, code = regression(tmp_path, ".clamp(-4, 100)")
     assert export.main([str(run.folder), "--code", str(code), "--out", str(tmp_path / "m.onnx")]) == 0
@@ -96,7 +98,7 @@ def test_outputs_of_other_lengths_and_further_outputs_are_kept(tmp_path):
         assert found["outputs_twice/1"].tolist() == [[2]] * 5
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("last", "ending"), [(nn.Softmax(1), ".onnx"), (nn.Sigmoid(), ".onnx"), (nn.LogSoftmax(1), ".pt2")], ids=str
 )

@@ -76,6 +76,7 @@ def test_a_custom_model_keeps_all_its_tensors_and_none_of_its_data(tmp_path):
         assert not any(real[0].numpy().tobytes() in archive.read(name) for name in archive.namelist())
 
 
+@pytest.mark.costly
 def test_a_network_may_take_the_length_of_its_batch(tmp_path):
     network = Function(lambda samples: samples.view(len(samples), -1) + 1)
     export_formats.write(network, {"samples": torch.randn(5, 2, 2)}, tmp_path / "m.pt2", {})

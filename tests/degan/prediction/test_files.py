@@ -37,6 +37,7 @@ def exported(run: Path, file: Path, *words: str) -> Path:
     return file
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("ending", export.KINDS)
 def test_a_file_predicts_as_its_run_and_names_nothing_of_the_site(ending, predicted, tmp_path):
     run = trained(tmp_path / "run", root := dataset(tmp_path / "secret-folder", write_tiff))
@@ -84,7 +85,7 @@ def write_unusual_images(folder: Path, has_8_bits: bool) -> int:
     return len(images)
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(("has_8_bits", "fit"), [(True, "crop"), (False, "crop"), (False, "pad"), (True, "stretch")])
 def test_the_guide_predicts_with_onnx_runtime_alone(has_8_bits, fit, photos, predicted, tmp_path):
     if not has_8_bits:
@@ -149,7 +150,7 @@ def test_a_file_is_evaluated_with_the_range_of_its_training(tmp_path, capsys):
     assert loss_of(file, f"data.root={tmp_path / 'dim'}", "data.window=[0.0,4095.0]") == pytest.approx(expected)
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["local", "mixture"])
 def test_a_file_generates_as_its_run(mode, tmp_path):
     plain = {"name": "gan", "peers": 2, "device": "cpu", "data": {"name": "digits", "batch_size": 4}}

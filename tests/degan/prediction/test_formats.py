@@ -164,6 +164,7 @@ def exported(run: Path, file: Path) -> Path:
     return file
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("training", release_except(FORMATS, "png16", "mr_own_windows", "ct"))
 def test_every_pair_of_formats(training, run_of, new_in, tmp_path, capsys):
     run = run_of(training)
@@ -189,6 +190,7 @@ def test_every_pair_of_formats(training, run_of, new_in, tmp_path, capsys):
             assert outcome == REFUSED or loss == pytest.approx(loss_of(found.probabilities), abs=1e-5), new
 
 
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("words", [(), ("--part", "all")])
 @pytest.mark.parametrize(("training", "new"), [("nifti", "mr_own_windows"), ("ct_one_window", "npz_float")])
 def test_a_run_folder_is_evaluated_as_it_predicts(training, new, words, run_of, tmp_path, capsys):
@@ -225,6 +227,7 @@ def test_a_training_with_several_ranges_keeps_each_and_lends_none(new_in, tmp_pa
         predictions(run, new_in("tiff_float"))
 
 
+@pytest.mark.costly
 def test_a_declared_window_applies_to_all_formats_but_8_bits(new_in, tmp_path):
     run = trained(tmp_path / "run", write(tmp_path / "data", "nifti", TRAIN), window=[500, 2000])
     reference = predictions(run, new_in("nifti")).probabilities
@@ -249,6 +252,7 @@ def test_another_plane_is_named(run_of, tmp_path, capsys):
     assert "2 files are left out" in capsys.readouterr().err
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("training", "same", "noted"),
     [

@@ -294,6 +294,7 @@ def test_runs_that_sent_nothing_or_very_much_share_a_chart(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize(
     "lost", ["experiment.yaml", "metrics.jsonl", "w0/stats.jsonl", "w1/stats.jsonl", "fakes-001000.png"]
 )
@@ -382,7 +383,7 @@ def test_runs_on_different_data_share_no_axis(two, tmp_path):
     assert row_of(*runs)["data"] == "mnist" and "data" not in row_of(*two)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_of_many_runs_the_best_are_drawn_and_all_are_in_the_table(tmp_path, monkeypatch):
     first = make_run(tmp_path / "first")
     runs = [shutil.copytree(first, tmp_path / f"r{number}") for number in range(30)]

@@ -237,6 +237,7 @@ CHANGES = {
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("change", CHANGES)
 def test_every_format_of_a_study_names_the_site_and_what_changed(tmp_path, change):
     apply, expected = CHANGES[change]

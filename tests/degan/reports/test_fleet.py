@@ -52,7 +52,7 @@ def test_what_happened_to_the_workers_is_on_a_time_line(tmp_path):
     assert list(fields_of(folder, "Events").values()) == [0.5, 0.5, 1.0, 0.5]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_many_events_and_faults_are_counted_not_listed(tmp_path):
     folder = make_run(tmp_path / "run", steps=5001)
     lines = [

@@ -53,6 +53,7 @@ def test_each_page_shows_its_results_without_errors_or_the_network(tmp_path):
     assert errors == [] and [url for url in requests if not url.startswith(("file:", "data:"))] == []
 
 
+@pytest.mark.costly
 def test_a_verdict_and_a_table_by_class_are_neither_cut_off_nor_broken_within_a_word(tmp_path):
     from playwright.sync_api import sync_playwright
 

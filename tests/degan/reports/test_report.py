@@ -128,7 +128,7 @@ def test_only_the_run_folder_is_written(run):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "lost",
     [

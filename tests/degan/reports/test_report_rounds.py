@@ -101,6 +101,7 @@ def test_a_leader_that_dies_is_followed_by_the_next(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("workers", "classes"), [(8, 10), (32, 10), (3, 200), (120, 500)])
 def test_the_classes_of_all_workers_fit_on_a_page(tmp_path, workers, classes):
     counts = [[(w + c) % 7 * 100 for c in range(classes)] for w in range(workers)]

@@ -38,8 +38,7 @@ def share_in(doubt):
     return int(match[1]) / 100 if (match := re.search(r"undefined in (\d+)%", doubt)) else 0.0
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("events", "patients"), [(1, 2), at_release(1, 5), at_release(1, 40), (3, 40), at_release(12, 40)]
 )

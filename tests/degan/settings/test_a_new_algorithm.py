@@ -56,6 +56,7 @@ def call(folder, *words):
 RUN = ("launch", "local", "smoke", "--set", "mode.name=toy", "--set", "peers=1", "--set", "run.steps=4")
 
 
+@pytest.mark.costly
 def test_a_toy_is_launched_measured_and_reported(copy, tmp_path):
     out = tmp_path / "run"
     more = ("mode.number=1", "run.log_every=2", "run.evaluate_every=0", "run.snapshot_every=4")
@@ -67,6 +68,7 @@ def test_a_toy_is_launched_measured_and_reported(copy, tmp_path):
     assert (out / "report.html").is_file()
 
 
+@pytest.mark.costly
 def test_the_settings_of_the_toy_are_known(copy):
     refused = call(copy, *RUN, "--out", "runs/toy", "--set", "mode.number=0")
     assert refused.returncode == 2 and "mode.number: expected whole number >= 1, got 0" in refused.stderr

@@ -120,6 +120,7 @@ def test_a_raised_length_without_effect_is_named(given, raised, ignored, tmp_pat
     assert [line.split(":")[0] for line in caplog.messages if "has no effect" in line] == [ignored]
 
 
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize("first", [{}, {"recipe_minutes": 20}])
 @pytest.mark.parametrize("steps", [2500, 4000, 8000, 10000])
 def test_steps_that_do_not_outlast_an_extension_are_named_with_those_that_do(first, steps, tmp_path, caplog):

@@ -322,7 +322,7 @@ def test_any_text_is_an_experiment_or_a_line(tmp_path_factory, text):
     loads_or_refuses(text, tmp_path_factory.getbasetemp())
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @given(st.dictionaries(KEYS, VALUES))
 def test_any_values_are_an_experiment_or_a_line(tmp_path_factory, values):
     data = {"name": "any", "data": {"name": "digits"}, "model": {"name": "mlp"}, **values}

@@ -40,6 +40,7 @@ def test_a_custom_algorithm_keeps_its_name(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("sampling", "idle"), [("balanced", 2), ("uniform", 0)])
 def test_exactly_the_workers_that_were_never_asked_are_named(tmp_path, sampling, idle):
     overrides = ["run.evaluate_every=0", "run.steps=12", "mode.local_steps=1", f"mode.sampling={sampling}"]

@@ -248,7 +248,7 @@ def test_all_readers_agree_on_a_dataset_and_its_card_has_nothing_of_the_machine(
     assert "finds no sign" in card
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_both_checks_fire_on_a_generator_that_memorises_and_its_dataset_has_no_copy(run, call, memorise, tmp_path):
     memorise(0.8, 0.8, 0.8)
     _, err = call(run, "--dataset", "--count", 30, "--out", tmp_path)
@@ -280,7 +280,7 @@ def test_copies_are_replaced_within_their_class_and_the_rest_stays(run, call, me
     assert copies == [was_copy.sum(), 0]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_class_of_copies_gives_way_and_a_generator_of_copies_ends(run, call, memorise, tmp_path, monkeypatch):
     monkeypatch.setattr("degan.synthetic.replacer.MIN_TRIES", 64)
     memorise(0, 1, 0)

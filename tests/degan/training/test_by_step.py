@@ -178,8 +178,7 @@ def weights_at(out, step):
     return [load_file(file) for file in sorted(out.glob(f"w*/checkpoints/{step:06}/model.safetensors"))]
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("exchange", ["shared_update_parts", "gradient_parts"])
 def test_a_long_run_begins_as_a_short_one_bitwise(tmp_path, exchange):
     for steps, planned in ((8, 8), (12, 100_000)):
@@ -206,7 +205,7 @@ def test_a_restored_worker_continues_bitwise():
     torch.testing.assert_close(first.pair.live_tensors(), second.pair.live_tensors(), rtol=0, atol=0)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @on_device
 def test_nothing_that_follows_the_steps_makes_the_host_wait(device):
     constant = {"model.class_gain_fades_after": 0, "regularisation.augment_target": 0, "optimiser.decay_after": 0}

@@ -110,6 +110,7 @@ def test_200_replays_equal_eager_steps(device, values):
     assert trainer.learner.captures.replays >= 2 * 200
 
 
+@pytest.mark.costly
 @on_device
 def test_a_planted_host_value_fails_that_comparison(device):
     """It begins to change only after the worker's own check."""
@@ -134,7 +135,7 @@ OPTIONS["augmentation"]["regularisation.augment_target"] = 0.001
 IN_CI = ("photos with classes", "local discriminator", "accumulation", "float16")
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "name", [pytest.param(one, marks=() if one in IN_CI else pytest.mark.release) for one in OPTIONS]
 )
@@ -204,7 +205,7 @@ def test_a_diverged_training_stops(device):
         Trainer(SMALL, device).steps(60, is_broken=True)
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "change",
     ["join", "resume", *(pytest.param(one, marks=pytest.mark.release) for one in ("reset", "shard", "callback"))],
@@ -235,7 +236,7 @@ def test_replays_follow_a_state_that_was_replaced(device, change):
     both_ways(SMALL | SOAP | CLASSES | {"regularisation.warm_start": 0}, device, train)
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "mode",
     [
@@ -277,6 +278,7 @@ class Heard(logging.Handler):
         self.lines.append(record.getMessage())
 
 
+@pytest.mark.costly
 @on_device
 def test_a_step_of_the_recipe_has_at_most_1400_operators_and_no_wait(device, weights):
     model = {"model.image_size": 128, "model.two_stages": False, "model.width": 4, "regularisation.warm_start": 0}
@@ -286,6 +288,7 @@ def test_a_step_of_the_recipe_has_at_most_1400_operators_and_no_wait(device, wei
     assert 1000 < counts["kernels"] <= 1400 and counts["wait"] == 0
 
 
+@pytest.mark.costly
 @on_device
 def test_a_replay_neither_waits_nor_sends_its_images(device):
     trainer = Trainer(SMALL | SOAP, device).steps(15)

@@ -58,6 +58,7 @@ def test_a_step_of_the_student_waits_once(device, tmp_path):
     assert waits[1] - waits[0] == 1
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("name", [False, "bfloat16", "float16"])
 def test_inversion_and_student_compute_in_the_precision_of_the_settings(world, tmp_path, name):
     settings = settings_of(mixed_precision=name)

@@ -185,7 +185,7 @@ class Reference:
                 self.descend(name)
 
 
-@pytest.mark.cases_in_ci(10)
+@pytest.mark.costly(in_ci=10)
 @pytest.mark.parametrize("case", draw(14))
 def test_every_step_equals_plain_autograd_also_after_a_resume(case):
     settings = experiment(

@@ -121,6 +121,7 @@ def test_a_classifier_far_away_trains_to_the_same_bits(move_away):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("exchange", ["gradients", "parameters"])
 def test_workers_far_away_exchange_the_same_values(move_away, exchange):
     settings = oracles.experiment(2, exchange=exchange, parts=2, slack=0, codec="raw")

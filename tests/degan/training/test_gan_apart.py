@@ -27,6 +27,7 @@ def spoilt(batch):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("batches", [1, 2])
 def test_steps_of_each_network_are_plain_alternating_gan_steps(batches):
     """The reference has autograd through both networks at once."""

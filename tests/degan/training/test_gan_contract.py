@@ -438,7 +438,7 @@ def pairs():
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -465,7 +465,7 @@ def test_paired_workers_resume_and_their_generator_is_evaluated_exported_and_app
     assert_same(degan.load(tmp_path / "model.safetensors", model=translator)(inputs), expected)
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_a_paired_run_with_local_discriminators_has_a_lone_and_a_personal_model(tmp_path):
     run = {"steps": 2, "baseline": True, "personal": True}
     settings = {

@@ -67,7 +67,7 @@ def enlarged(images, size):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(5)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("classes", ["", "abc"])
 @pytest.mark.parametrize(
     ("model", "change"),
@@ -110,6 +110,7 @@ def test_two_stages_keep_the_first_at_a_larger_size(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("model", "change"), [(PHOTOS, LARGER), (DRAWINGS, LARGER), (STAGES, {})])
 def test_every_new_weight_learns(tmp_path, model, change):
     stored(tmp_path / "model.safetensors", model)

@@ -104,6 +104,7 @@ def test_a_training_that_has_diverged_stops_with_a_line():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("algorithm", ["sgd", "adam"])
 def test_weights_stay_finite_at_any_rate(algorithm):
     settings, pair = local(algorithm=algorithm, generator_lr=1e6, discriminator_lr=1e6)
@@ -114,6 +115,7 @@ def test_weights_stay_finite_at_any_rate(algorithm):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "block",
     [
@@ -223,6 +225,7 @@ def test_a_discriminator_whose_gradient_is_not_finite_stays_and_sends_what_can_b
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("attack", ["scale", "sign_flip"])
 def test_a_robust_rule_bears_a_byzantine_feedback(attack):
     """With the rule the generator's step is nearer to the clean one than with the mean."""

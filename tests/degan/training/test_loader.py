@@ -207,7 +207,7 @@ class Augmented(torch.utils.data.Dataset):
         return Image.fromarray(pixels) if number % 3 else pixels[None].repeat(3, 0).reshape(3, 8, 8), number % 2
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_no_loader_worker_inherits_the_pipe_of_another_threads_subprocess(tmp_path, monkeypatch):
     has_forked, has_ended, start = threading.Event(), [], Loader._start
 
@@ -235,7 +235,7 @@ def test_no_loader_worker_inherits_the_pipe_of_another_threads_subprocess(tmp_pa
     assert has_ended == [True]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_resumed_run_with_loader_workers_ends_as_a_whole_one_without(tmp_path):
     def train(out: str, steps: int, workers: int, resume: bool = False) -> torch.Tensor:
         settings = {

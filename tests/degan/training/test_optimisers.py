@@ -73,7 +73,7 @@ sys.exit(f"loaded: {loaded}" if loaded else 0)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_step_loads_neither_the_compiler_nor_redis():
     done = subprocess.run([sys.executable, "-c", STEPS], cwd=ROOT, timeout=100, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

@@ -98,8 +98,7 @@ def test_a_frozen_base_in_16_bits_is_evaluated_under_autocast():
     assert 0 < setup.learner.measure(setup.evaluator.evaluate)[0].value < 20
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")
 @pytest.mark.parametrize("is_in_place", [False, True])
 def test_a_compiled_network_computes_in_bfloat16(is_in_place):
@@ -218,6 +217,7 @@ def zeroed_first(model, batch):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("loss", [in_halves, adversarial, looking, zeroed_first])
 def test_a_backward_pass_within_the_loss_counts_as_in_a_plain_loop(loss):
     setup = set_up(loss=loss)
@@ -278,6 +278,7 @@ def retained_now_and_then(model, batch):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("loss", "same_as", "dtype"),
     [

@@ -84,6 +84,7 @@ NETWORKS: dict[str, tuple[Any, Callable[[GanPair], Any], Any]] = {
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize("path", NETWORKS)
 def test_each_setting_of_the_networks_has_its_effect(path):
     value, found, expected = NETWORKS[path]

@@ -44,6 +44,7 @@ def train(values, optimiser, given):
         optimiser.step()
 
 
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize("beta1", [0.0, 0.9])
 @pytest.mark.parametrize(
     ("shape", "merged"), [((5, 3), (5, 3)), ((4, 3, 2, 3), (4, 3, 6)), ((3, MAX_SIDE + 1, 2), (3, MAX_SIDE + 1, 2))]
@@ -222,6 +223,7 @@ def test_a_device_takes_the_steps_of_the_cpu_and_a_refresh_is_one_copy_each_way(
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "mode",
     [("mode.codec=sign", "optimiser.refresh_delay=4"), ("mode.exchange=gradients", "mode.own=lookahead")],

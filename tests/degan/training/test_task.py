@@ -65,6 +65,7 @@ def measured(setup):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("name", OPTIMISERS)
 def test_any_optimiser_gives_the_weights_of_the_plain_loop_also_across_a_checkpoint(name, tmp_path):
     first, resumed = (set_up(optimiser=OPTIMISERS[name]) for _ in range(2))
@@ -308,6 +309,7 @@ def test_a_loss_that_draws_noise_or_differentiates_is_measured_alike_each_time()
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize(
     ("name", "stated", "better"),
     [

@@ -108,6 +108,7 @@ def shell(line: str, folder: Path) -> subprocess.CompletedProcess:
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("line", "codes", "errors"),
     [

@@ -103,7 +103,7 @@ def test_a_node_that_has_to_be_fixed_and_then_is(call):
         assert call([url])[0] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.timeout(60)
 def test_nodes_are_looked_at_together(call):
     """Twenty silent nodes, one after the other, would take longer than the timeout of this test."""
@@ -293,7 +293,7 @@ def test_by_its_own_command(tmp_path, capsys):
     assert {row["check"] for row in found} == {"settings", "data", "networks", "device", "redis", "memory", "disk"}
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_every_experiment_that_comes_along_can_be_checked():
     """The networks, and with them the needs of a node, follow from the settings alone."""
     for path in sorted(Path(EXPERIMENTS).glob("*.yaml")):

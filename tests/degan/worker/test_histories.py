@@ -32,6 +32,7 @@ def newest(folder, number, kind="checkpoints"):
     return read(max((folder / f"host{number}/w{number}" / kind).glob("0*")))
 
 
+@pytest.mark.costly
 def test_a_run_that_has_just_begun_takes_a_model_with_more_work_and_keeps_its_own(start, tmp_path):
     assert start(1, {90: "term"}).end() == 0
     history, gate = newest(tmp_path, 1).values["history"], tmp_path / "gate"
@@ -50,6 +51,7 @@ def test_a_run_that_has_just_begun_takes_a_model_with_more_work_and_keeps_its_ow
     assert "checkpoints" in sent and "yielded" not in sent
 
 
+@pytest.mark.costly
 def test_checkpoints_of_two_histories_do_not_mix(start, tmp_path):
     assert [start(number, {5: "term"}).end() for number in (0, 1)] == [0, 0]
     before = [newest(tmp_path, number).values["history"] for number in (0, 1)]
@@ -79,6 +81,7 @@ def test_workers_whose_custom_datasets_differ_in_a_pixel_are_refused(redis_url, 
     assert all(one.end() == 2 and "digest of the samples" in one.text for one in workers), workers[0].text
 
 
+@pytest.mark.costly
 def test_a_host_that_missed_the_end_gets_the_model_without_the_others_begin_with(redis_url, tmp_path, request):
     file = experiment(tmp_path, tmp_path.name, [redis_url] * 2)
 

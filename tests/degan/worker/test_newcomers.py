@@ -84,7 +84,7 @@ def open_site(tmp_path):
             worker.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("name", release_except(MODES, "direct"))
 def test_a_newcomer_trains_with_the_others_and_resumes_with_those_who_are_there(open_site, name):
     site = open_site(*MODES[name])
@@ -114,7 +114,7 @@ def test_a_newcomer_trains_with_the_others_and_resumes_with_those_who_are_there(
     assert f" {int(stopped.name)} with worker 2" in again[0].text
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_newcomer_finishes_with_the_joint_model(open_site, tmp_path):
     site = open_site("federated", [*MODES["leader"][1], "run.steps=100"])
     site.script = paced(2, 100, tmp_path / "never")
@@ -125,7 +125,7 @@ def test_a_newcomer_finishes_with_the_joint_model(open_site, tmp_path):
     assert final_weights.read(tmp_path / "new/w2").joint_with == (0, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_without_the_run_key_a_newcomer_is_refused_and_leaves_no_trace(open_site):
     site = open_site()
     members = [site.member(0), site.member(1)]

@@ -49,6 +49,7 @@ class Open:
         return torch.frombuffer(bytearray(found), dtype=torch.float32)
 
 
+@pytest.mark.costly
 def test_threads_do_not_read_the_samples_of_others(tmp_path, monkeypatch):
     np.repeat(np.arange(SAMPLES, dtype=np.float32) / 100, VALUES).tofile(tmp_path / "data")
     # A thread may be interrupted between any two lines.

@@ -80,6 +80,7 @@ def test_two_of_three_begin_and_the_third_joins(make, mode):
     assert codes == [0, 0, 0], "\n".join(worker.text for worker in run.started)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["partial_exchange", "federated"])
 def test_a_seat_is_added_between_two_runs(make, mode):
     run, open_node = make(mode)
@@ -98,6 +99,7 @@ def test_a_seat_is_added_between_two_runs(make, mode):
     assert "the run had 2 workers, and has 3 from now on; the samples are split again" in again[0].text
 
 
+@pytest.mark.costly
 def test_a_run_goes_on_without_a_worker(make):
     run, open_node = make("partial_exchange")
     open_node()

@@ -281,7 +281,7 @@ def test_a_dry_run_tells_what_is_in_the_data(run, tmp_path, monkeypatch):
     assert f"{root}/b/3.png is not a readable image" in refused(run(*local(tmp_path), *words))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_run_and_what_it_leaves(run, tmp_path):
     out = tmp_path / "out"
     code, text = run(*local(tmp_path, "run.snapshot_every=2"), "--out", out)
@@ -306,7 +306,7 @@ def test_a_run_and_what_it_leaves(run, tmp_path):
     assert code == 0 and "skipping a damaged checkpoint" in text and "after 6 steps" in text
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_local_training_goes_on_as_if_it_had_never_stopped(run, tmp_path):
     for updates in ("simultaneous", "alternating"):
         words = local(tmp_path, f"mode.updates={updates}", "run.checkpoint_every=2", "data.batch_size=400")
@@ -343,8 +343,7 @@ def test_a_peer_that_does_not_come(run, tmp_path, redis_url):
     refused(run(1, "--config", file, "--out", tmp_path / "out", "--set", "connect_timeout_s=1"))
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "same_folder",
     [pytest.param(True, id="same folder"), pytest.param(False, id="another folder")],
@@ -369,8 +368,7 @@ def test_a_folder_in_use_names_the_host_of_the_worker_there(tmp_path):
             home.lock(tmp_path, 0)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("same_folder", "is_frozen"),
     [
@@ -401,6 +399,7 @@ def test_a_number_is_taken_over(tmp_path, workers, redis_url, same_folder, is_fr
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("override", "key"),
     [
@@ -421,6 +420,7 @@ def test_workers_with_different_settings(tmp_path, workers, redis_url, override,
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "number",
     [

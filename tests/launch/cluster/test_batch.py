@@ -111,8 +111,7 @@ def test_the_redis_of_a_task_stays_until_the_others_have_ended(job):
     assert job.outcome() == ([0, 0], 0) and not [*job.folder.glob("degan-*"), *job.folder.glob("run/.secret-*")]
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(("name", "requeues"), [("SIGUSR1", 1), ("SIGTERM", 0)])
 def test_only_the_notice_requeues_a_job_and_once(job, name, requeues):
     job.start()
@@ -121,7 +120,7 @@ def test_only_the_notice_requeues_a_job_and_once(job, name, requeues):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("end", "code"), [("0 stopped", 0), ("2 failed", 2), ("3 failed", 3)])
 def test_a_worker_that_ends_by_itself_is_not_requeued(job, end, code):
     job.start(workers=1)
@@ -129,8 +128,7 @@ def test_a_worker_that_ends_by_itself_is_not_requeued(job, end, code):
     assert job.outcome() == ([code], 0)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("stops_alone", [False, True])
 def test_a_job_with_a_killed_worker_is_requeued(job, stops_alone):
     job.start()
@@ -143,8 +141,7 @@ def test_a_job_with_a_killed_worker_is_requeued(job, stops_alone):
     assert job.outcome() == ([137, 3 if stops_alone else 75], 1)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(("mode", "survivor"), [("partial_exchange", (200, 390)), ("gossip", (400, 600))])
 def test_the_work_after_a_workers_death_is_kept(job, mode, survivor):
     job.write("run/experiment.yaml", degan.settings.dump(degan.settings.load("smoke", ["peers=2"])))
@@ -157,7 +154,7 @@ def test_the_work_after_a_workers_death_is_kept(job, mode, survivor):
     assert {int(one.name) for one in job.folder.glob("run/w0/checkpoints/*")} == set(survivor)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_long_pass_is_requeued_just_before_the_time_limit(job):
     job.write("run/w0/long")
     job.start(workers=1, squeue="echo 0:11")
@@ -166,8 +163,7 @@ def test_a_long_pass_is_requeued_just_before_the_time_limit(job):
     assert job.tasks[0].poll() is None
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(("squeue", "requeues"), [("echo 1:55", 0), ("exit 1", 1)])
 def test_sigterm_after_the_notice_is_a_cancellation_if_time_is_known_to_be_left(job, squeue, requeues):
     job.write("run/w0/long")
@@ -178,7 +174,7 @@ def test_sigterm_after_the_notice_is_a_cancellation_if_time_is_known_to_be_left(
     assert job.outcome() == ([75], requeues)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_job_without_progress_is_not_requeued_for_ever(job):
     for start in range(2):
         job.write(f"run/nodes/7-{start}/requeued", "0")
@@ -187,7 +183,7 @@ def test_a_job_without_progress_is_not_requeued_for_ever(job):
     assert job.outcome() == ([75], 0)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_notice_before_the_workers_start_requeues_the_job(job):
     job.start(is_complete=False)
     job.signal(signal.SIGUSR1)

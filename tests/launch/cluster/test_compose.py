@@ -23,7 +23,7 @@ def write(out, workers: int = 8, mounts=(), gpus: int = 0, code=None) -> int:
     return compose.run("smoke", str(out), workers, [], mounts, gpus, code)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_eight_workers_by_the_schema(tmp_path, capsys):
     out = tmp_path / "eight"
     own = tmp_path / "mine.py"
@@ -80,7 +80,7 @@ def test_each_worker_has_gpus_of_its_own_and_one_builds_the_image(tmp_path):
     assert [devices(one) for one in workers] == [["0", "1"], ["2", "3"], ["4", "5"]]
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_the_packages_are_a_whole_degan(tmp_path):
     assert write(tmp_path / "run") == 0
     with tarfile.open(tmp_path / "run" / "degan.tar.gz") as archive:

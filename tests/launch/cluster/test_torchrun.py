@@ -55,7 +55,7 @@ def weights(home, step):
     return load_file(checkpoints_of(home)[step] / "model.safetensors")
 
 
-@pytest.mark.release
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("first", "second"),
     [("ab", "b"), *(pytest.param(*one, marks=pytest.mark.release) for one in [("ab", "cba"), ("aa", "aaa")])],

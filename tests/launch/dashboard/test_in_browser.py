@@ -101,6 +101,7 @@ def test_enter_filters_and_a_comparison_fits_a_phone(page):
         assert box["x"] >= 0 and box["x"] + box["width"] <= 390, part
 
 
+@pytest.mark.costly
 def test_an_earlier_frame_stays_and_escape_closes_it(page, served):
     folder = served[0] / "film"
 
@@ -149,7 +150,7 @@ def test_a_death_reaches_every_section_although_no_file_changes(page, served):
         assert "worker 1 has ended" in page.inner_text("#faults") and "died" in page.inner_text("#workers")
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_a_run_on_three_hosts_is_followed_until_they_are_lost(page, tmp_path):
     with redis_server() as first, redis_server() as second, contextlib.ExitStack() as last_host:
         urls = [first, second, last_host.enter_context(redis_server())]

@@ -116,6 +116,7 @@ def page_of(folder: Path) -> str:
 # --- the whole ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("turned", [False, True])
 def test_report_and_comparison_are_those_of_the_whole(whole, hosts, call, tmp_path, turned):
     before = [files_of(folder) for folder in hosts]

@@ -39,6 +39,7 @@ def files_in(folder):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("split", "flag", "is_copied"), [("own", [], False), ("own", ["--real-images"], True), ("iid", [], True)]
 )

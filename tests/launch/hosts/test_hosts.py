@@ -351,7 +351,7 @@ def test_ctrl_c_saves_and_the_run_goes_on_where_it_was(sshds, tmp_path):
     assert left(sshds, "hosts-b") == []
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @needs_sshd
 def test_a_host_that_refuses_is_one_line(sshds, tmp_path):
     def refused(*words: str) -> str:

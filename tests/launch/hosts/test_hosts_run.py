@@ -136,6 +136,7 @@ def test_a_run_comes_whole_and_leaves_nothing(launch):
     assert code == 2 and "another --out, or resume it" in text, text
 
 
+@pytest.mark.costly
 def test_the_reason_of_a_worker_comes_before_its_folder_goes(launch):
     code, text = launch.run("fail")
     assert code == 2 and text.rstrip().endswith("degan.worker: no pictures in /größe"), text
@@ -165,7 +166,7 @@ def test_minutes_extend_a_run_on_its_hosts(launch):
     assert code == 0 and degan.settings.load(launch.folder / "run" / "experiment.yaml").run.minutes == 7, text
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_a_refused_resume_leaves_the_run_with_its_settings(launch):
     assert launch.run("stop")[0] == 130
     code, text = launch.run("fail", "run", "--resume", "--set", "data.root=other")
@@ -176,7 +177,7 @@ def test_a_refused_resume_leaves_the_run_with_its_settings(launch):
     )
 
 
-@pytest.mark.release
+@pytest.mark.costly
 @needs_tls
 def test_a_run_without_encryption_resumes_with_it_and_then_with_new_secrets(launch):
     code, text = launch.run("stop", "smoke", "--encryption", "off")
@@ -217,6 +218,7 @@ def test_one_redis_without_tls_leaves_the_run_key_unless_its_host_needs_none(lau
     assert len(set(launch.seen(1)["peers"])) == 1
 
 
+@pytest.mark.costly
 def test_the_run_key_of_the_user_is_used_and_stays(launch):
     folder = launch.home / "keys"
     folder.mkdir()
@@ -232,12 +234,14 @@ def test_the_run_key_of_the_user_is_used_and_stays(launch):
     assert degan.settings.load(launch.folder / "run").security.folder == "~/keys"
 
 
+@pytest.mark.costly
 def test_nobody_waits_for_a_silent_host_after_ctrl_c(launch):
     launch.ssh("#!/bin/sh\nkill -INT $PPID; exec sleep 60")
     assert launch.run("end") == (130, "Ctrl-C; no worker was started\n")
     assert not (launch.folder / "run").exists()
 
 
+@pytest.mark.costly
 def test_workers_do_not_look_for_the_secret_of_a_run_by_hand(launch):
     code, text = launch.run("finish", "smoke", "--encryption", "off", "--set", "security.secret=experiment.secret")
     assert code == 0 and launch.seen(0)["secret"] is None, text

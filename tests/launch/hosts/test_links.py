@@ -83,7 +83,7 @@ def test_a_description_of_a_script_must_be_complete_and_alone(words, capsys):
     assert "--weights" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_each_host_reads_from_the_next_and_a_copy_of_degan_is_removed(ssh, tmp_path):
     hosts = parse_hosts("a address=127.0.0.1,b address=127.0.0.1,c address=127.0.0.1", sys.executable, ssh, True)
     found, problems = links.measure(hosts)
@@ -92,7 +92,7 @@ def test_each_host_reads_from_the_next_and_a_copy_of_degan_is_removed(ssh, tmp_p
     assert list((tmp_path / "home" / ".degan").iterdir()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_host_times_a_step_for_its_workers_and_a_copy_of_degan_is_removed(ssh, tmp_path, monkeypatch):
     monkeypatch.setattr(speeds, "time_step", lambda device, workers: {"step_s": 1000.0})
     hosts = parse_hosts("a address=127.0.0.1", sys.executable, ssh, True) * 2

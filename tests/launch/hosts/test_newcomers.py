@@ -138,7 +138,7 @@ def test_an_own_redis_is_refused_without_tls_or_without_its_files(tmp_path):
         join_with(made, member, own)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_averaging_takes_a_newcomer_with_its_own_tls_redis(tmp_path):
     made, group = secure(tmp_path, 2), Run(3, route="all_reduce")
     urls = urls_of(made)
@@ -154,7 +154,7 @@ def states_in_status(target, capsys):
     return {one["worker"]: one["state"] for one in json.loads(capsys.readouterr().out)["workers"]}
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_secured_run_outlives_its_first_hosts(tmp_path, capsys):
     made = secure(tmp_path, 2)
     join = [word.replace("=newcomer", f"={made}/newcomer") for word in join_words(capsys.readouterr().out)]
@@ -200,7 +200,7 @@ def test_a_secured_run_outlives_its_first_hosts(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("encryption", [pytest.param("tls", marks=needs_tls), at_release("key"), at_release("off")])
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_newcomer_joins_a_run_on_hosts_and_ends_with_it(tmp_path, encryption, capsys):
     """With `key` the run is stopped, and otherwise it reaches its last step."""
     launch, steps = Launch(tmp_path), 100000 if encryption == "key" else 100

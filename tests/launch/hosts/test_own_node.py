@@ -178,7 +178,7 @@ def test_the_users_own_server_is_used_as_it_is(redis_url, keepers):
 # --- the server's life ----------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @needs_tls
 def test_a_node_outlives_its_worker_and_yields_its_port_only_when_unused(keepers, monkeypatch):
     url, lines = local_url(), []
@@ -207,7 +207,7 @@ def test_a_node_outlives_its_worker_and_yields_its_port_only_when_unused(keepers
         assert protected.answers(url, load_secret("second.secret")) and not protected.answers(url, secret)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_missing_redis_server_is_one_line(tmp_path, monkeypatch):
     url = local_url()
     (tmp_path / "sh").symlink_to("/bin/sh")

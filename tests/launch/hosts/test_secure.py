@@ -48,7 +48,7 @@ def workers(tmp_path):
         incarnation.kill()
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "mode",
     [
@@ -142,6 +142,7 @@ def test_a_person_with_the_secrets_of_one_worker_sees_all_and_asks_that_one(tmp_
             closing.close()
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("is_here", [True, False])
 def test_the_doctor_logs_in_as_the_worker_whose_secrets_are_here(tmp_path, monkeypatch, capsys, is_here):
     """Two workers share a node, and this host has the secrets of the second one only."""
@@ -379,7 +380,7 @@ def test_a_worker_without_access_ends_with_one_line(tmp_path, workers):
     assert "Traceback" not in incarnation.text
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["none", "another"])
 def test_workers_of_different_run_keys_end_at_once_with_the_reason(tmp_path, workers, kind):
     made = secure_folder(tmp_path, f"key-{kind}", 2)
@@ -398,6 +399,7 @@ def test_workers_of_different_run_keys_end_at_once_with_the_reason(tmp_path, wor
     assert "worker 1 and worker 0 cannot read each other's messages: it has a" in second.text
 
 
+@pytest.mark.costly
 def test_foreign_entries_in_a_stream_do_not_stop_a_run(tmp_path, workers):
     """An attacker in worker 0's Redis without the run key sends changed copies of earlier entries to worker 1."""
     made = secure_folder(tmp_path, "attacked", 2)

@@ -57,6 +57,7 @@ def shells(tmp_path):
         host.close()
 
 
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize(
     ("shell", "file", "text"),
     [
@@ -86,6 +87,7 @@ def test_other_packages_with_the_names_of_ours(shells):
     assert host.ask("describe")["redis"] is not None
 
 
+@pytest.mark.costly
 def test_code_that_comes_along_through_a_noisy_shell(shells):
     host = shells.host(text=NOISY, python_path="/nowhere", brings_code=True)
     assert "degan" in host.ask("describe")

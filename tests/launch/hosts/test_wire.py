@@ -67,6 +67,7 @@ def train(folder: Path, encryption: str) -> tuple[str, bytes]:
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @needs_sshd
 @pytest.mark.skipif(tls_server() is None, reason="no redis-server >= 7 with TLS on PATH")
 @pytest.mark.parametrize(

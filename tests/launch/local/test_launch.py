@@ -231,7 +231,7 @@ def test_a_run_from_start_to_end(launch, tmp_path):
     assert (folder / "w1" / "log.txt").read_text() == f"threads 1 {words}\n"
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_live_table_on_a_terminal(launch, tmp_path):
     master, terminal = pty.openpty()
     run = launch(stdout=terminal, todo={"0": "wait"})
@@ -251,6 +251,7 @@ def test_the_live_table_on_a_terminal(launch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_one_server_for_all_and_ports_counted_from_a_base(launch, tmp_path):
     port = free_port()
     run = launch("--servers", "one", "--port", str(port))
@@ -264,6 +265,7 @@ def test_one_server_for_all_and_ports_counted_from_a_base(launch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @linux
 def test_kill_9_of_the_launcher_leaves_no_child_and_no_socket(launch, tmp_path, way):
     run = launch(todo={"0": "wait", "1": "deaf"})
@@ -280,7 +282,7 @@ def test_kill_9_of_the_launcher_leaves_no_child_and_no_socket(launch, tmp_path, 
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=1)
 @linux
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 def test_workers_stop_together_when_asked(launch, tmp_path, way, number, code):
@@ -296,8 +298,7 @@ def test_workers_stop_together_when_asked(launch, tmp_path, way, number, code):
     assert "report: run/report.html" in run.text
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 def test_a_second_ctrl_c_kills_at_once(launch):
     run = launch(todo={"0": "deaf", "1": "deaf"})
     run.until("w0 training", "w1 training")
@@ -308,8 +309,7 @@ def test_a_second_ctrl_c_kills_at_once(launch):
     assert "worker 0 was killed: on request" in run.text and "worker 1 was killed: on request" in run.text
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 def test_ctrl_c_before_a_worker_listens_asks_each_by_itself(launch, tmp_path):
     run = launch(todo={"0": "wait", "1": "late"})
     run.until("w0 training", "w1 training")
@@ -319,8 +319,7 @@ def test_ctrl_c_before_a_worker_listens_asks_each_by_itself(launch, tmp_path):
     assert (tmp_path / "run/w0/checkpoints/SIGTERM").is_dir()
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 def test_ctrl_c_while_preparing_leaves_nothing(launch, tmp_path):
     run = launch(todo={"prepare": "wait"})
     run.until("downloading")
@@ -329,8 +328,7 @@ def test_ctrl_c_while_preparing_leaves_nothing(launch, tmp_path):
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 def test_a_killed_worker_is_reported_and_the_others_go_on(launch, tmp_path):
     run = launch(todo={"0": "wait", "1": "wait"})
     run.until("w0 training", "w1 training")
@@ -345,8 +343,7 @@ def test_a_killed_worker_is_reported_and_the_others_go_on(launch, tmp_path):
     assert "w0 finished" in words_of(run) and "w1 died" in run.text
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @linux
 def test_servers_stay_up_for_a_worker_restarted_by_hand(launch, tmp_path):
     run = launch(todo={"0": "wait", "1": "wait"})
@@ -371,7 +368,7 @@ def test_servers_stay_up_for_a_worker_restarted_by_hand(launch, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("code", [1, 2])
 def test_a_failing_worker_stops_all_and_is_shown_last(launch, tmp_path, code):
     run = launch(todo={"0": "wait", "1": f"exit {code}"})
@@ -382,6 +379,7 @@ def test_a_failing_worker_stops_all_and_is_shown_last(launch, tmp_path, code):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_the_exit_code_of_a_worker_that_ended_alone_is_passed_on(launch):
     run = launch(todo={"0": "exit 3"})
     assert run.end() == 3 and "w0 alone" in run.text and "w1 finished" in words_of(run)
@@ -389,6 +387,7 @@ def test_the_exit_code_of_a_worker_that_ended_alone_is_passed_on(launch):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_a_failing_report_is_reported_and_changes_no_exit_code(launch, tmp_path):
     run = launch(todo={"report": "fails"})
     assert run.end() == 0
@@ -397,6 +396,7 @@ def test_a_failing_report_is_reported_and_changes_no_exit_code(launch, tmp_path)
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_quiet_leaves_stages_and_progress_to_the_logs(launch, tmp_path):
     run = launch("--quiet")
     assert run.end() == 0 and run.text.startswith("2 workers start in run\n") and "w0 training" not in run.text
@@ -411,6 +411,7 @@ def test_progress_is_shown_unless_the_output_is_quiet(capsys, is_quiet, shown):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_with_log_json_each_line_is_an_object_and_the_log_is_text(launch, tmp_path):
     run = launch("--log-json", todo={"1": "exit 2"})
     assert run.end() == 2
@@ -437,8 +438,7 @@ def test_a_second_start_is_refused_and_leaves_the_first_alone(launch, tmp_path):
     assert "w0 finished" in words_of(first) and "w1 finished" in words_of(first)
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @linux
 def test_the_folder_of_a_killed_launcher_is_free_at_once(launch):
     first = launch(todo={"0": "wait", "1": "deaf"})
@@ -449,6 +449,7 @@ def test_the_folder_of_a_killed_launcher_is_free_at_once(launch):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_of_two_starts_at_once_one_trains(launch):
     both = [launch(), launch()]
     assert sorted(one.end() for one in both) == [0, 2], "".join(one.text for one in both)
@@ -463,12 +464,14 @@ def refused(run: Launch, said: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_missing_data_is_one_line_and_leaves_no_folder(launch, tmp_path):
     refused(launch(todo={"prepare": "exit 2"}), "error: prepare: no such data")
     assert not (tmp_path / "run").exists()
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_missing_data_leaves_a_folder_as_it_was(launch, tmp_path):
     (tmp_path / "run").mkdir()
     (tmp_path / "run/notes.txt").write_text("mine")
@@ -476,8 +479,7 @@ def test_missing_data_leaves_a_folder_as_it_was(launch, tmp_path):
     assert [file.name for file in (tmp_path / "run").iterdir()] == ["notes.txt"]
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 def test_refusals(launch, tmp_path):
     refused(launch("--set", "mode.slak=2"), "did you mean 'slack'?")
     refused(launch("--port", "65535"), "expected 2 ports between 1 and 65535")
@@ -489,8 +491,7 @@ def test_refusals(launch, tmp_path):
     refused(launch(), "cannot write to run: not a folder; choose another --out")
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 def test_an_existing_run_is_refused_and_resumed(launch, tmp_path):
     assert launch().end() == 0
     before = (tmp_path / "run/experiment.yaml").read_bytes()

@@ -117,7 +117,7 @@ def test_the_error_without_a_server_names_the_package(monkeypatch):
 # --- small pieces -------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_starting_loads_no_torch():
     code = "import sys, launch, launch.local.run, launch.__main__, degan.__main__; print('torch' in sys.modules)"
     answer = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)

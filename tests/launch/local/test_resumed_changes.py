@@ -18,7 +18,7 @@ def experiment(data=(), **run):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_resume_takes_flips_and_another_evaluation(tmp_path):
     (tmp_path / "experiment.yaml").write_text(degan.settings.dump(experiment()))
     live(experiment(), tmp_path)

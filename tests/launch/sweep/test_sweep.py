@@ -92,7 +92,7 @@ def make(commands: Commands, out: Path, *grids: str, **more) -> sweep.Sweep:
     return sweep.make("smoke", grids, str(out), commands=commands, **more)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_failed_run_is_named_and_tried_again_and_the_others_are_compared(commands, tmp_path, capsys):
     out = tmp_path / "sweep"
     assert sweep.run(make(commands, out, "seed=1,2,4", at_once=2), Output()) == 1
@@ -192,7 +192,7 @@ def test_a_sweep_that_is_killed_goes_on_with_what_is_missing(commands, tmp_path)
     assert (out / "begun").read_text().split("\n") == ["seed=1", "seed=3", "seed=3 again", "seed=4", ""]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_second_start_is_refused_and_leaves_the_first_alone(commands, tmp_path, monkeypatch):
     out, code = (
         tmp_path / "sweep",
@@ -231,7 +231,7 @@ def test_a_sweep_that_is_killed_while_it_begins_can_begin_or_go_on(commands, tmp
     assert len(again) >= 3
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_ctrl_c_ends_the_runs_and_names_the_way_to_go_on(commands, tmp_path):
     out, code = (
         tmp_path / "sweep",

@@ -83,6 +83,7 @@ def test_a_variance_stays_positive(open_mean, codec, slack):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("codec", "slack"), [("raw", 0), ("bfloat16", 0), ("raw", 1), ("bfloat16", 2)])
 def test_a_worker_that_starts_again_gets_the_values_and_contributes(open_mean, codec, slack):
     last = []
@@ -124,6 +125,7 @@ def test_the_rounds_in_flight_are_applied_at_the_end(open_mean):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("route", ["direct", "all_reduce"])
 def test_a_worker_returns_while_the_node_of_another_is_down(redis_url, route):
     is_down, is_back = threading.Event(), threading.Event()

@@ -66,6 +66,7 @@ def test_a_part_moves_by_its_mean_minus_what_was_sent_slack_rounds_later(parts, 
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize(("parts", "slack"), [(1, 0), (1, 2), (2, 1)])
 @pytest.mark.parametrize("codec", ["bfloat16", "float16", "int8"])
 def test_a_lossy_codec_keeps_updates_far_below_its_rounding_of_a_weight(codec, parts, slack):
@@ -101,6 +102,7 @@ def test_a_single_worker_applies_its_own_gradients_exactly():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize("reduce", ["mean", "sum"])
 @pytest.mark.parametrize("own", ["immediate", "delayed"])
 @pytest.mark.parametrize(("parts", "slack"), [(1, 2), (4, 0), (4, 2)])

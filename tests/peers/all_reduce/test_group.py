@@ -74,6 +74,7 @@ def test_the_size_of_the_pool_changes_no_bit():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("seats", [4, 16])
 @pytest.mark.parametrize("run_key", [None, os.urandom(32)], ids=["plain", "encrypted"])
 def test_a_worker_receives_two_models_less_its_share(redis_url, seats, run_key):
@@ -158,7 +159,7 @@ WRITES = 11
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(12)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("loses_node", [False, True])
 @pytest.mark.parametrize("write", range(WRITES + 1))
 def test_the_survivors_of_a_death_at_any_write_get_equal_results(write, loses_node):

@@ -98,7 +98,7 @@ def test_overlap_changes_no_bit_of_a_lossy_mean(codec):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(14)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 40))])
 def test_the_survivors_of_deaths_among_overlapping_rounds_get_equal_results(seed):
     rng = random.Random(seed)

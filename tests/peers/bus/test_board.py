@@ -391,6 +391,7 @@ STEPS = st.tuples(
 )
 
 
+@pytest.mark.costly(in_ci=1)
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     steps=st.lists(STEPS, min_size=1, max_size=8),

@@ -146,7 +146,7 @@ def test_the_stream_keeps_as_much_as_there_is_room_for(redis_url):
     bus.close()
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_connections_that_break_are_made_anew_as_often_as_they_break():
     """A client's pool allows 100 connections at once; each cut takes those of the writer and of the reader."""
     with redis_server() as url:

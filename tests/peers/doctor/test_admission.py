@@ -162,7 +162,7 @@ def test_a_wrong_node_is_noticed_while_another_one_is_awaited():
         connect_all([f"redis://127.0.0.1:{port}", wrong], 60.0)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.timeout(40)
 def test_a_silent_server_is_awaited():
     with listener(silence) as port, pytest.raises(UnreachableError, match="not answer.* 0.1 s"):

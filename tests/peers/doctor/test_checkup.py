@@ -318,7 +318,7 @@ def test_another_kind_of_server():
         assert "does not speak TLS" in seen and "start it with TLS" in fix
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.timeout(40)
 def test_a_silent_server():
     with listener(silence) as port:

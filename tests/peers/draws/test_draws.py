@@ -183,6 +183,7 @@ def test_more_draws(seed, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("seed", release_except(ON_REDIS, *ON_REDIS[:4]))
 def test_draws_on_redis(seed, monkeypatch, redis_url):
     check(seed, monkeypatch, redis_url)

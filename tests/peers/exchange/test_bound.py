@@ -43,7 +43,7 @@ def test_a_wait_ends_when_the_last_clock_arrives():
     assert waiter_result == [(1, 2)]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_waiting_is_logged_and_has_a_deadline():
     bound, roster, lines = begin(now=Time(12.0))
     roster.note(2, 1)

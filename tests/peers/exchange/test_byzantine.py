@@ -73,7 +73,7 @@ rules = pytest.mark.parametrize(
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("exchange", ["parameters", "gradients"])
 @pytest.mark.parametrize("rule", robust.RULES)
 def test_one_byzantine_worker_of_five_costs_at_most_a_quarter(exchange, rule):
@@ -88,6 +88,7 @@ def test_one_byzantine_worker_of_five_costs_at_most_a_quarter(exchange, rule):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("exchange", ["parameters", "gradients"])
 def test_the_mean_without_a_gate_bears_no_long_one(exchange):
     _, clean, _ = learn(exchange=exchange, norm_gate=0.0)
@@ -102,6 +103,7 @@ def test_the_mean_without_a_gate_bears_no_long_one(exchange):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("slack", [at_release(0), 2])
 @pytest.mark.parametrize("rule", ["mean", *robust.RULES])
 def test_all_end_with_the_same_weights(rule, slack):
@@ -116,6 +118,7 @@ def test_all_end_with_the_same_weights(rule, slack):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=4)
 @rules
 @pytest.mark.parametrize("codec", ["raw", "int8"])
 def test_replicas_that_exchange_gradients_stay_alike(rule, codec):
@@ -126,7 +129,7 @@ def test_replicas_that_exchange_gradients_stay_alike(rule, codec):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("exchange", ["parameters", "gradients"])
 @pytest.mark.parametrize(("codec", "parts", "slack"), [("raw", 1, 0), ("int8", 4, 2), ("topk", 2, 1)])
 def test_a_clean_run_is_the_same_with_the_gate_bit_by_bit(exchange, codec, parts, slack):

@@ -173,6 +173,7 @@ def test_parameters_repeat_bit_by_bit_under_any_bound(slack, codec):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("server", ["fake_url", "redis_url"])
 @pytest.mark.parametrize(("parts", "slack", "codec"), [(1, 0, "raw"), (4, 2, "int8"), ("auto", 1, "topk")])
 def test_parameters_agree_on_redis(request, server, parts, slack, codec):
@@ -184,6 +185,7 @@ def test_parameters_agree_on_redis(request, server, parts, slack, codec):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("server", ["fake_url", "redis_url"])
 @pytest.mark.parametrize(
     ("parts", "slack", "codec"),
@@ -318,6 +320,7 @@ def test_schedule_covers_everything_once_in_parts_rounds():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize("codec", ["raw", "float16", "int8"])
 @pytest.mark.parametrize(("parts", "slack"), [(1, 0), (1, 2), (2, 5), (4, 2), (4, 8)])
 def test_a_difference_is_corrected_once_however_late(codec, parts, slack):

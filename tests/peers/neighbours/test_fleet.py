@@ -178,6 +178,7 @@ def test_workers_die_on_a_graph_that_changes_and_the_mean_of_the_others_stays():
 
 @pytest.mark.parametrize("min_peers", [0, 2])
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 def test_a_worker_that_comes_back_takes_a_neighbours_state_and_is_awaited_again(min_peers):
     """Also where its neighbours wait until they are no minority."""
     graph, hub = build("ring", 4), MemoryHub()

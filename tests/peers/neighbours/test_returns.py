@@ -41,6 +41,7 @@ def progress(worker: int, round: int) -> np.ndarray:
     return np.random.default_rng((worker, round)).normal(1.0 if worker < 3 else -1.0, 0.3, SIZE)
 
 
+@pytest.mark.costly
 def test_two_halves_that_were_cut_apart_come_together_again():
     def absent(worker: int, round: int) -> tuple[int, ...]:
         return HALVES[worker < 3] if round in APART else ()

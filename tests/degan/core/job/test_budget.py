@@ -64,7 +64,7 @@ def last_step(folder, workers=3):
     return step
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", release_except(MODES, "gradients"))
 def test_an_epoch_is_bitwise_the_run_of_its_steps(mode, tmp_path):
     # 1,437 digits in steps of 3 x 32.
@@ -74,7 +74,7 @@ def test_an_epoch_is_bitwise_the_run_of_its_steps(mode, tmp_path):
     assert have_one_generator(newest(tmp_path / "steps"), newest(tmp_path / "epochs"))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", release_except([*MODES, *UNCOUNTED], "gradients"))
 def test_minutes_end_all_workers_at_one_step_and_only_more_minutes_train_on(mode, tmp_path):
     def train(minutes, resume):

@@ -149,7 +149,7 @@ print(opened.fileno() > 2, file=opened)
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("streams", ["2>&-", "<&- >&- 2>&-", "2>&1 | head -1 >/dev/null", "2>/dev/full", ">>LOG 2>&1"])
 def test_closed_and_broken_streams_of_a_process(tmp_path, streams):
     log = tmp_path / "log.txt"

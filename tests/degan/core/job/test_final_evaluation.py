@@ -21,7 +21,7 @@ class KilledError(Exception):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(6)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", ["partial_exchange", "federated", "diloco"])
 @pytest.mark.parametrize(("moment", "dead"), [("during", 0), ("before", 1), ("during", 1), ("during", 2)])
 @pytest.mark.parametrize("more", [[], ["data.validation=0.1", "bus.keep_result_h=0"]], ids=["plain", "validation"])

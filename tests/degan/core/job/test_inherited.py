@@ -103,7 +103,7 @@ def compute_in_forks() -> None:
     os._exit(any(forking.wait_for(forking.fork(lambda: compute_in_threads(values))) for _ in range(50)))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_threads_of_a_fork_can_start_computing_at_the_same_time():
     assert Fork(compute_in_forks).join(DEADLINE_S) == 0
 

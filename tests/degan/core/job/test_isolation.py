@@ -212,7 +212,7 @@ def two(tmp_path, redis_url):
         worker.kill()
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     "mode",
     ["partial_exchange", "federated", "multi_discriminator"],
@@ -232,7 +232,7 @@ def test_a_worker_whose_only_peer_was_stopped_ends_with_0(two):
     assert code == 0 and "worker 1 left after round" in text and "alone" not in text, text
 
 
-@pytest.mark.release
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["partial_exchange", at_release("federated")])
 def test_a_lone_worker_stops_after_its_patience_and_both_go_on_together(two, tmp_path, redis_url, mode):
     more = (f"mode.name={mode}", "connect_timeout_s=8", "run.steps=1000000")

@@ -61,7 +61,7 @@ MODES = {
 }
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly
 @pytest.mark.parametrize("victim", [0, at_release(1)])
 @pytest.mark.parametrize("mode", MODES)
 def test_a_node_that_loses_everything_is_joined_again(nodes, tmp_path, mode, victim):
@@ -92,7 +92,7 @@ def test_a_node_that_loses_everything_is_joined_again(nodes, tmp_path, mode, vic
         assert all((ends[0][key] == ends[1][key]).all() for key in trained)
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["gradients", "federated"])
 def test_one_redis_of_all_that_loses_everything_sends_them_back_to_their_checkpoint(nodes, tmp_path, mode):
     servers, out = nodes(1), tmp_path / "out"

@@ -139,7 +139,7 @@ any_bound = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "settings",
     [kind("mlp", SIMULTANEOUS), kind("alternating", ALTERNATING), kind("dcgan", NORMALISED)],
@@ -161,13 +161,14 @@ def test_both_workers_end_alike_with_one_part(undisturbed):
     assert same(first, second)
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("settings", [kind("parameters", PARAMETERS), kind("alternating-later", ALTERNATING_LATER)])
 def test_both_workers_end_alike_with_parameters(undisturbed, settings):
     first, second = undisturbed(settings)
     assert same(networks(first), networks(second))
 
 
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("victim", [0, at_release(1)])
 @any_bound
 def test_a_killed_worker_goes_on_from_its_checkpoint(make, undisturbed, settings, victim):
@@ -201,6 +202,7 @@ def test_a_worker_killed_while_saving_goes_on_from_the_checkpoint_before(make, u
 SYNC_POINTS = (*NORMALISED, "run.snapshot_every=1", "run.checkpoint_every=8", "bus.stall_timeout_s=20")
 
 
+@pytest.mark.costly
 def test_replay_past_many_sync_points(make):
     """The restarted worker reads the survivor's statistics of all sync points of the interval again."""
     run = make((*SYNC_POINTS, "run.steps=18"))
@@ -222,6 +224,7 @@ def test_a_worker_killed_before_its_first_checkpoint_replays_from_the_beginning(
     assert same(run.weights(0), expected[0]) and same(run.weights(1), expected[1])
 
 
+@pytest.mark.costly
 def test_a_worker_joins_at_a_sync_point(make, tmp_path):
     """A worker that is killed before its first checkpoint gets the survivor's state of a step that is a sync point."""
     run, gate = make((*SYNC_POINTS, "bus.lease_s=3")), tmp_path / "go on"
@@ -240,7 +243,7 @@ def test_a_worker_joins_at_a_sync_point(make, tmp_path):
     assert "nothing to resume" in again.text and "joins at step" in again.text
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "settings",
     [
@@ -275,7 +278,7 @@ def test_a_worker_that_comes_back_after_its_lease_joins_the_survivor(make, tmp_p
         assert not read_lines(run.out / f"w{number}" / "stats.jsonl")[-1]["dropped"]
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "settings",
     [
@@ -301,6 +304,7 @@ def test_of_three_one_joins_again_while_the_others_go_on(make, tmp_path, setting
     assert same(run.weights(0, steps), run.weights(1, steps)) and same(run.weights(0, steps), run.weights(2, steps))
 
 
+@pytest.mark.costly
 def test_a_frozen_worker_finds_its_lease_gone_and_joins_again(make, tmp_path):
     run, gate = make((*SIMULTANEOUS, "bus.lease_s=3", "run.steps=200", "run.checkpoint_every=100")), tmp_path / "go on"
     joined = tmp_path / "joined"
@@ -332,7 +336,7 @@ def test_a_terminated_worker_saves_and_the_other_finishes(make):
     assert run.step(0) == STEPS and (run.out / "w0" / "checkpoints" / f"{STEPS:06d}").is_dir()
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("who", [pytest.param((0, 1), id="both asked"), pytest.param((1,), id="one asked")])
 @both
 def test_stopped_together_they_go_on_as_if_nothing_had_been(make, undisturbed, settings, who):
@@ -346,7 +350,7 @@ def test_stopped_together_they_go_on_as_if_nothing_had_been(make, undisturbed, s
     check(run, undisturbed(settings))
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @any_bound
 def test_a_run_that_was_killed_as_a_whole_goes_on_over_the_same_redis(make, undisturbed, settings):
     """Both die between two checkpoints."""
@@ -381,6 +385,7 @@ def test_a_worker_that_has_lost_its_checkpoints_joins_the_other(make):
     assert same(run.weights(0), run.weights(1))
 
 
+@pytest.mark.costly
 def test_the_advice_for_a_lost_worker_0_resumes_the_run(make):
     run = make(SIMULTANEOUS)
     ends([run.start(0, script={5: "term"}), run.start(1, script={7: "term"})])
@@ -419,6 +424,7 @@ def test_a_second_run_trains_although_it_starts_with_resume(make):
         assert run.step(0) == run.step(1) == STEPS
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("settings", [kind("identity", SIMULTANEOUS), kind("graph", ("mode={name: gossip}",))])
 def test_all_resume_after_one_has_finished_and_nobody_evaluates_unasked(make, settings):
     run = make(settings)

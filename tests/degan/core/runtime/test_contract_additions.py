@@ -144,7 +144,7 @@ def settings_of(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize(
     "name", ["exchanging", "direct", "offering", "answering", "asking", "giving", "knowing", "earlier"]
 )
@@ -161,6 +161,7 @@ def test_integers_take_their_own_bytes(settings_of):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("words", "said"),
     [(["direct", "mode.noise={kind: gaussian, std: 1}"], "mode.noise"), (["too_soon"], "no batch yet")]

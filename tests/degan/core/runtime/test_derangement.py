@@ -13,7 +13,7 @@ from peers.codecs.registry import CODECS
 from peers.codecs.scaling import exponent_for_float16, unscale
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @given(st.integers(0, 2**63 - 1), st.integers(0, 2**40), st.sets(st.integers(0, 500), max_size=12), st.randoms())
 def test_a_derangement_leaves_nobody_its_own(seed, round, workers, random):
     found = derangement(seed, round, workers)

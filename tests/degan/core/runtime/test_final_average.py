@@ -61,7 +61,7 @@ def test_all_workers_have_one_generator(mode, tmp_path, monkeypatch):
     assert all(one.abs().max() < 100 for one in states[1].values())
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_also_as_processes_that_keep_no_result_and_when_resumed(tmp_path):
     more = {"bus": {"keep_result_h": 0}, "keep_local": ["discriminator"]}
     first = train(tmp_path / "run", MODES["parameters"], processes=True, **more)
@@ -69,7 +69,7 @@ def test_also_as_processes_that_keep_no_result_and_when_resumed(tmp_path):
     assert equal_pairs(first + again) == 15
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_generator_with_local_layers_stays_its_workers(tmp_path, monkeypatch):
     monkeypatch.setattr(FinalAverage, "agree", lambda self: pytest.fail("the generator is not shared"))
     assert equal_pairs(train(tmp_path / "run", MODES["parameters"], keep_local=["generator.*.bias"])) == 0

@@ -155,6 +155,7 @@ ALWAYS = {"hello", "lease", "digest"}
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "networks", "kinds"),
     [

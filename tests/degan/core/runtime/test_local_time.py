@@ -64,6 +64,7 @@ def test_the_rehearsal_does_not_take_the_time_of_a_round():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("name", ["fednova", "fedavg"])
 def test_one_fast_site_among_slow_ones_is_not_left_out(name, monkeypatch):
     # The stragglers' steps stand in for the clock.

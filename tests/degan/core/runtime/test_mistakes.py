@@ -39,6 +39,7 @@ def run(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize(
     ("text", "told"),
     [

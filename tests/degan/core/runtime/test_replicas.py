@@ -74,8 +74,7 @@ def assert_one_workers_codebook(model, warnings):
     assert "classifier.codebook" in warnings
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("route", ["direct", "all_reduce"])
 def test_a_layer_that_initialises_itself_is_the_same_in_all_replicas_from_the_start(train, route):
     models, warnings = train(GRADIENTS | {"route": route}, at=1)
@@ -83,8 +82,7 @@ def test_a_layer_that_initialises_itself_is_the_same_in_all_replicas_from_the_st
     assert models[0]["classifier.shift"].abs().max() > 0.1 and not warnings
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("route", ["direct", "all_reduce"])
 def test_replicas_that_part_later_end_as_one_and_the_layer_is_named(train, route):
     models, warnings = train(GRADIENTS | {"own": "delayed", "route": route}, at=4)
@@ -138,7 +136,7 @@ def test_the_final_codebook_of_a_stream_is_one_workers(train):
     assert_one_workers_codebook(models[0], warnings)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_mode_that_averages_buffers_in_each_round_names_the_codebook(train):
     _, warnings = train({"name": "federated", "local_steps": 1}, has_codebook=True)
     assert "classifier.codebook" in warnings and "classifier.frozen" in warnings

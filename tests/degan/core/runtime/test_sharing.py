@@ -17,6 +17,7 @@ class Two(OnGraph):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("kind", ["full", "topk", "random", "wavelet", "choco"])
 def test_a_part_of_each_vector_travels(kind):
     classifier = {"name": "resnet", "image_size": 8, "width": 8, "norm": "batch"}

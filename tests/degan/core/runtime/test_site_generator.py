@@ -90,7 +90,7 @@ def test_a_checkpoint_that_has_trained_on_a_small_class_resumes(tmp_path, monkey
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "copying", "members"),
     [("mixture", [], [0, 1]), ("mixture", [1], [0]), ("mixture", [0, 1], []), ("one_shot", [1], [0])],

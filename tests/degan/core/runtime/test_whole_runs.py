@@ -80,7 +80,7 @@ class Control(OnRounds):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("algorithm", "mode"),
     [

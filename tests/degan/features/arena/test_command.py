@@ -62,7 +62,7 @@ def test_a_killed_comparison_goes_on_to_the_same_figures(folder):
     assert (folder / "out/arena.csv").read_text() == (folder / "whole/arena.csv").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_run_that_diverges_is_a_result(capsys):
     assert main(["local", *with_defaults(SMALL, ["--steps", "300", "--rates", "1e9"])]) == 0
     assert "local has diverged (seed 1, 2)" in capsys.readouterr().out

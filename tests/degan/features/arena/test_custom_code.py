@@ -171,7 +171,7 @@ class ToAll(OnAll):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_messages_that_the_update_filter_left_out_are_reported(folder, capsys):
     (folder / "mine.py").write_text(LOUD)
     arena("mine.py local --set mode.local_steps=1 --steps 14")
@@ -208,7 +208,7 @@ class Mine(Algorithm):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_stored_run_is_not_reused_after_a_change_of_what_it_has_read_late(folder, capsys):
     files = {"mine.py": READING, "arena_dynamic.py": "VALUE, CALLS = 1, []", "0 é.txt": "1", "1 é.txt": "1"}
     for name, text in files.items():
@@ -273,7 +273,7 @@ class Mine(Algorithm):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_state_behind_a_decorator_a_cache_a_method_or_an_inner_import_is_each_workers_own(folder):
     (folder / "mine.py").write_text(HIDDEN)
     (folder / "arena_inner.py").write_text("STEPS = []")
@@ -306,7 +306,7 @@ class ByFile(Algorithm):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_no_claim_holds_by_bytes_that_no_wire_has_carried(folder, capsys):
     (folder / "mine.py").write_text(SMUGGLING)
     arena("mine.py local --seeds 2 --by mean")
@@ -329,7 +329,7 @@ class Mine(Algorithm):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_baselines_depend_on_the_loss_of_an_algorithms_file(folder, capsys):
     losses = []
     for factor in ("1.0", "0.25"):

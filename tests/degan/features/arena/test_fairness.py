@@ -62,7 +62,7 @@ class Novel(OnRounds):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_copy_with_its_own_loop_meets_a_control_with_as_many_steps(folder, capsys):
     (folder / "mine.py").write_text(LOOPING)
     assert ends("mine.py fedavg")["fedavg@novel"]["settings"] == "local_steps 2"
@@ -83,7 +83,7 @@ class Pulled(OnGraph):
 """
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_key_settings_are_tuned_unless_given_and_a_claim_names_its_terms(folder, capsys):
     (folder / "mine.py").write_text(AVERAGING)
     rows = ends("mine.py pulled given=pulled:pull=0.002 local --seeds 2 --trials 3 --by mean")
@@ -147,7 +147,7 @@ def test_the_batches_are_those_really_used(folder):
     assert found == {"later": ("12", "20"), "sharp": ("10", "20"), "half": ("2", "10")}
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_budget_of_bytes_or_time_ends_a_run_and_its_schedule(capsys):
     cosine = "--set optimiser.schedule=cosine"
     rows = ends(f"dpsgd local parallel_sgd --bytes {11 * MODEL_BYTES} {cosine}")
@@ -241,7 +241,7 @@ class Tuned(OnEnd):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_batches_after_the_last_step_are_within_the_budget(folder):
     (folder / "mine.py").write_text(FINE_TUNING)
     row = ends("mine.py local --workers 2")["tuned"]

@@ -102,7 +102,7 @@ def test_own_test_data_has_the_workers_classes_or_people():
     assert own_test_samples(source([0, 0, 2, 1], [7, 7, 7, 8]), held, test, pool).tolist() == [0, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_personalised_method_wins_on_own_data_alone():
     rows = ends("fedper fedavg --steps 30 --workers 10 --by own")
     assert float(rows["fedper"]["own_data"]) > float(rows["fedavg"]["own_data"]) + 0.1
@@ -127,7 +127,7 @@ class InRounds(OnRounds):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_noted_figures_reach_the_csv_and_the_page(folder):
     (folder / "mine.py").write_text(NOTING)
     rows = ends("mine.py local")
@@ -159,7 +159,7 @@ def optimiser(parameters):
 """
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_a_custom_task_is_tuned_and_ranked_by_its_own_metric(folder):
     (folder / "task.py").write_text(TASK)
     words = "task.py fedavg:local_steps=5 local --workers 3 --steps 20 --seeds 1 --rates 0.01,1 --points 1 --at-once 1"

@@ -38,6 +38,7 @@ def compare_gans_in_forks() -> None:
     os._exit(main([*SMALL, *gans, "--at-once", "2", "--out", "out"]))
 
 
+@pytest.mark.costly
 @needs_accelerator
 def test_the_classifier_of_the_metrics_is_trained_and_forks_still_train(folder, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(folder / "empty-cache"))
@@ -59,7 +60,7 @@ def test_a_backward_pass_of_user_code_rules_forks_out(folder):
     assert (folder / "reasons").read_text() == ",has run a backward pass"
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_macos_gets_the_same_results_without_a_fork(folder, monkeypatch):
     assert main([*SMALL, "--at-once", "1", "--out", "alone"]) == 0
     monkeypatch.setattr(sys, "platform", "darwin")
@@ -69,7 +70,7 @@ def test_macos_gets_the_same_results_without_a_fork(folder, monkeypatch):
     assert (folder / "apart/arena.csv").read_text() == (folder / "alone/arena.csv").read_text()
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_an_error_of_a_new_process_is_the_arenas():
     with pytest.raises(UsageError, match=r"missing\.py"):
         list(processes.run_in_new_processes(["missing.py"], [processes.Job(0, 1.0, 1, "cell.json")], 2))

@@ -77,7 +77,7 @@ SAME = [
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(8)
+@pytest.mark.costly(in_ci=8)
 @pytest.mark.parametrize(("mode", "networks"), SAME, ids=[mode["name"] for mode, _ in SAME])
 def test_the_weights_are_those_of_real_workers(tmp_path, mode, networks):
     settings = experiment(mode, networks)
@@ -109,7 +109,7 @@ class Offering(OnGraph):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "name", release_except(["twice", "offering", "parallel_sgd", "diloco", "sparseloco", "push_sum", "fedper"], "twice")
 )
@@ -180,7 +180,7 @@ MORTAL = [
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", MORTAL, ids=lambda mode: mode["name"])
 @pytest.mark.parametrize(("away", "left"), [(1.0, 5), at_release(0.2, 8)])
 def test_the_others_go_on_and_the_dead_return(mode, away, left):

@@ -57,8 +57,7 @@ def is_chance(finding) -> bool:
 # --- a classifier without noise -----------------------------------------------------------------------
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "kind, case",
     [
@@ -111,7 +110,7 @@ def test_every_sender_is_attacked(run):
     assert senders == {None, 0, 1, 2, 3}
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_first_and_the_last_round_of_a_step(tmp_path):
     """With three rounds a step, those of step 100 are 298 to 300; the first and the last one are recorded."""
     settings = settings_of(averaging_rounds=3, noise={"kind": "muffliato", "std": 0.1})
@@ -123,6 +122,7 @@ def test_the_first_and_the_last_round_of_a_step(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("kind", ["threshold", "precision", "linkability", "series"])
 def test_a_seed_repeats_all_findings(run, kind):
     first, again = (list(module_of(kind).attack(evidence_of(run, seed=4))) for _ in range(2))
@@ -138,7 +138,7 @@ def test_another_seed_draws_other_samples(run):
 # --- people -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_ratings_are_compared_with_others_of_the_same_user(tmp_path):
     data = {"name": "movielens", "root": str(movielens(tmp_path / "data", 24, 60, 50)), "split": {"kind": "people"}}
     learner = {"classifier": {"name": "matrix_factorisation"}, "optimiser": {"lr": 0.02}}

@@ -22,7 +22,7 @@ class Masked(OnGraph):
             self.model = self.exchange(masked).mean("model")
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_each_finding_has_its_step_and_neighbours_put_their_vectors_together(tmp_path, capsys):
     settings = {
         "seed": 1,

@@ -17,7 +17,7 @@ def run(tmp_path, monkeypatch):
     return shutil.copytree(FOLDERS / "cellular", tmp_path / "run")
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_ensemble_is_at_least_as_good_as_the_best_cell(run, tmp_path, capsys):
     out = tmp_path / "out"
     assert main([str(run), "--size", "3", "--out", str(out)]) == 0
@@ -30,7 +30,7 @@ def test_the_ensemble_is_at_least_as_good_as_the_best_cell(run, tmp_path, capsys
     assert (tmp_path / "samples.png").stat().st_size > 0
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_a_generator_without_finite_samples_is_left_out(run, tmp_path, capsys):
     files = sorted(run.glob("w*/mixture/*.safetensors"))
     broken = {file.name for file in files if file.name == files[0].name}

@@ -83,7 +83,7 @@ def unordered(slices):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("plane", SHOWN)
 def test_a_scan_is_shown_alike_in_every_format_position_and_number_of_slices(tmp_path, plane):
     for number, storage in enumerate(STORAGES):

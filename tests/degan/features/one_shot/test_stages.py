@@ -62,7 +62,7 @@ def test_with_one_teacher_cycling_sampling_and_masking_are_the_same(world):
     assert torch.equal(found[0], found[1]) and torch.equal(found[0], found[2])
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_more_updates_make_pictures_that_the_teacher_knows():
     learned = World(experiment(), steps=60)
     by, student = {"kind": "inversion", "preset": "small", "compete": 0, "jitter": 0}, student_network(learned)
@@ -71,7 +71,7 @@ def test_more_updates_make_pictures_that_the_teacher_knows():
     assert many.figures["teacher_accuracy"] > few.figures["teacher_accuracy"] + 0.3
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_adams_moments_stay_where_asked(world):
     student = student_network(world)
     by = {"kind": "inversion", "preset": "small", "updates": 3}
@@ -172,7 +172,7 @@ def test_stages_that_end_anywhere_go_on_to_the_same_bits(world, tmp_path, studen
     )
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_student_on_its_own_begins_with_the_same_pictures(world, tmp_path):
     settings = experiment(student={"labels": "soft", "ensemble": "learned"})
     whole, alone = (world.stages(tmp_path / name, settings) for name in ("whole", "alone"))

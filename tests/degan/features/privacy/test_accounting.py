@@ -54,6 +54,7 @@ def test_the_named_std_gives_the_wanted_epsilon(kind):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize("graph", [{"kind": "ring"}, {"kind": "regular", "degree": 3}, {"kind": "complete"}], ids=str)
 @pytest.mark.parametrize("kind", ["gaussian", "muffliato", "anticorrelated", "zip"])
 def test_a_worker_sees_no_more_than_two_and_two_no_more_than_all(graph, kind):
@@ -105,6 +106,7 @@ def networks():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize(("block", "network"), sorted(networks(), key=str), ids=str)
 def test_every_network_with_running_statistics_is_named(block, network, tmp_path, monkeypatch):
     if network["name"] == "projected":

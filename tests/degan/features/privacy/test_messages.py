@@ -34,7 +34,7 @@ def receivers(mixing, worker):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(4)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("graph", "kind"), WHERE)
 def test_the_best_attacker_reaches_the_signal(graph, kind, tmp_path):
     """Every second weight of one worker moves in each step. The attacker has to tell which weights these are."""

@@ -35,7 +35,7 @@ def answers(site, stages=(0, 1)):
     return [site.release(stage, {}).tobytes() for stage in stages]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_crash_at_any_write_costs_nothing_and_releases_nothing_unpaid(root, tmp_path, monkeypatch):
     real = ledger_module.write_durably
     for fatal in itertools.count():

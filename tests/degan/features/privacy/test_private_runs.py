@@ -191,7 +191,7 @@ def handed_out(run, out):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("network", [CLASSIFIER, GENERATOR], ids=["classifier", "generator"])
 def test_without_the_sums_nothing_tells_whether_a_patient_took_part(sites, tmp_path, monkeypatch, network):
     real = noisy_sum.clipped_sum
@@ -215,7 +215,7 @@ def test_without_the_sums_nothing_tells_whether_a_patient_took_part(sites, tmp_p
     assert [key for key in {*without, *with_one} if without.get(key) != with_one.get(key)] == []
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_an_empty_budget_stops_a_run_which_continues_once_it_is_raised(sites, ledger, tmp_path, monkeypatch, capsys):
     release, mu = PrivateSite.release, mu_of(3, 1e-5)
 
@@ -240,8 +240,7 @@ def test_an_empty_budget_stops_a_run_which_continues_once_it_is_raised(sites, le
     assert generate.main([str(tmp_path / "run"), "--out", str(tmp_path / "grid.png")]) == 0
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("privacy", [{}, {"secure_sum": "all", "colluders": 1}], ids=["full noise", "shared noise"])
 def test_a_run_that_loses_its_checkpoints_repeats_its_questions_for_free(sites, ledger, tmp_path, monkeypatch, privacy):
     """In the second start the leader's arithmetic differs, as on another machine."""
@@ -270,7 +269,7 @@ def test_a_run_that_loses_its_checkpoints_repeats_its_questions_for_free(sites, 
     )
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_a_site_that_misses_the_first_stage_adds_nothing_and_is_not_charged(sites, ledger, tmp_path, monkeypatch):
     monkeypatch.setattr(noisy_sum, "secret_normal", lambda size: np.random.default_rng(size).normal(size=size))
     monkeypatch.setitem(ROUNDS, "classifier", 4)
@@ -297,7 +296,7 @@ def test_a_site_that_misses_the_first_stage_adds_nothing_and_is_not_charged(site
     assert all("2 of 3 sites" in (tmp_path / f"{name}.safetensors.md").read_text() for name in ("site", "study"))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_private_classifier_is_an_ordinary_one_and_its_data_stays_charged(sites, ledger, tmp_path, capsys):
     settings = experiment(sites, epsilon=1000)
     settings["run"]["checkpoint_every"] = 0
@@ -324,7 +323,7 @@ def test_a_private_classifier_is_an_ordinary_one_and_its_data_stays_charged(site
         )
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_private_dataset_has_a_guarantee_which_a_gan_on_it_alone_inherits(sites, tmp_path, capsys):
     run = degan.train(experiment(sites[:1], GENERATOR, epsilon=200), out=tmp_path / "run", processes=False)
     words = [str(run.folder), "--dataset", "--count", "30", "--out"]

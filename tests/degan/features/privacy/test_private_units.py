@@ -73,8 +73,7 @@ def test_the_organiser_states_the_units_that_the_sites_report(tmp_path, reported
     assert (PER_PATIENT in protection.statement(outgoing_of(settings), units)[0]) == (unit == "patient")
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("both", [True, False], ids=["patients", "mixed"])
 def test_report_record_and_cards_state_the_unit_that_ran(tmp_path, capsys, both):
     random_resnet(tmp_path / "cache", below="layer4")
@@ -97,7 +96,7 @@ def test_report_record_and_cards_state_the_unit_that_ran(tmp_path, capsys, both)
     assert all(counts in text for text in at_site) and not any(counts in card for card in cards)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_run_resumes_after_everything_is_renamed(tmp_path, ledger, monkeypatch):
     random_resnet(tmp_path / "cache", below="layer4")
     root, release = images(tmp_path / "data", 1, False), PrivateSite.release

@@ -159,6 +159,7 @@ AS_ONE_CLASS = {"label_column": "none", "label_map": {"all": "a"}}
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize(
     ("invited", "expected"),
     [
@@ -231,7 +232,7 @@ def test_a_copy_joins_patients_and_a_blank_image_does_not(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("shape", [(9, 12), (400, 390)], ids=["small", "large"])
 def test_the_ledger_knows_pixels_in_any_container_and_under_any_settings(tmp_path, shape):
     train(site_of(folder(tmp_path / "first", seeds=[0, 1], shape=shape)))
@@ -281,7 +282,7 @@ def charge_as_released(ledger, root, share=1.0):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("before", [".png", "-rgb.png", "-wide.png", ".dcm", ".nii.gz", ".npz"])
 def test_a_released_ledger_keeps_its_charges_after_a_conversion(tmp_path, ledger, before):
     def data(name, ending):

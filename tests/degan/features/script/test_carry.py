@@ -131,7 +131,7 @@ MODES = {
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "is_restart", "carry"),
     [

@@ -129,7 +129,7 @@ def test_missed_passes_advance_no_scheduler_but_renew_a_rate_that_follows_the_pr
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("overrides", "inside", "weights"),
     [
@@ -150,7 +150,7 @@ def test_each_worker_counts_by_its_work_unless_the_user_decides(sites, overrides
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", ["streaming_diloco", "partial_exchange", "diloco", "gossip"])
 def test_workers_of_unequal_speed_end_alike_in_each_mode(sites, mode):
     run = sites(2, f"mode.name={mode}", arguments="rounds=6, seconds=100")
@@ -160,7 +160,7 @@ def test_workers_of_unequal_speed_end_alike_in_each_mode(sites, mode):
     assert torch.equal(run.saved("final", 0)["0.weight"], run.saved("final", 1)["0.weight"])
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_stream_of_one_part_without_slack_and_clock_is_diloco(sites):
     outer = "mode.outer_lr=0.6", "mode.outer_momentum=0.5", "mode.codec=raw"
     # Running statistics have no outer step in a stream.
@@ -172,7 +172,7 @@ def test_a_stream_of_one_part_without_slack_and_clock_is_diloco(sites):
     assert_equal(stream.saved("final"), diloco.saved("final"))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_ranks_end_each_pass_together_and_a_resume_continues_their_count(sites):
     stop = "if (epoch, RANK) == (1, 0): os.kill(os.getpid(), signal.SIGTERM)"
     run = sites(1, "script.ranks=2", before="torch.distributed.init_process_group('gloo')", inside=stop)
@@ -183,7 +183,7 @@ def test_ranks_end_each_pass_together_and_a_resume_continues_their_count(sites):
     assert steps_of(run, rank=0) == steps_of(run, rank=1) == [[done, done // 4, done / 8, None] for done in range(8)]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_late_worker_begins_at_the_runs_progress_and_rate(sites):
     rates = "rates = torch.optim.SGD([torch.zeros(1)], lr=1.0)\n"
     rates += "schedule = torch.optim.lr_scheduler.LambdaLR(rates, lambda _: 1 - degan.progress())"

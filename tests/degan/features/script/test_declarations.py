@@ -76,7 +76,7 @@ foreign = Foreign()"""
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("name", "before", "setting"),
     [("labels", "", "data.root=[.,..]"), ("weight_copies", FOREIGN, "seed=1")],

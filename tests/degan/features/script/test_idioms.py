@@ -41,7 +41,7 @@ def test_one_worker_ends_a_loop_over_steps_bitwise_as_the_plain_script(sites):
         assert_equal(worker.saved(name), plain.saved(name))
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["diloco", "partial_exchange"])
 def test_all_sites_end_with_the_mean_of_their_emas_also_after_a_kill(sites, tmp_path, mode):
     whole, killed = (sites(2, f"mode.name={mode}", **GAN_STYLE) for _ in range(2))
@@ -62,6 +62,7 @@ def test_all_sites_end_with_the_mean_of_their_emas_also_after_a_kill(sites, tmp_
         assert_equal(killed.saved(name, 1), whole.saved(name, 1))
 
 
+@pytest.mark.costly
 def test_the_verdict_compares_the_emas(sites):
     error = "(ema(x[{}]) - y[{}]).abs()[:, 0]"
     lines = GAN_STYLE | {

@@ -105,6 +105,7 @@ def test_a_hidden_replacement_is_named_while_another_shared_network_trains(at, t
     assert "the network 'G' is idle" in warning
 
 
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize(("at", "total", "is_short"), [(5, 60, True), (58, 60, True), (2, 8, False), (1, 1, False)])
 @pytest.mark.parametrize("is_list", [False, True])
 def test_a_rebuilt_ema_gets_one_warning(at, total, is_short, is_list):
@@ -117,6 +118,7 @@ def test_a_rebuilt_ema_gets_one_warning(at, total, is_short, is_list):
     assert f"trainer.ema is replaced in pass {at}" in warning and "old EMA" in warning
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("names", "at", "total", "is_short"),
     [("GD", 5, 120, True), ("GD", 45, 60, True), ("G", 5, 90, True), ("GD", 3, 6, False)],

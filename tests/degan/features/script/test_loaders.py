@@ -35,7 +35,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("method", [None, "fork"], ids=["default", "fork"])
 def test_a_loader_outlives_the_ctrl_c_that_its_whole_process_group_gets(sites, method):  # noqa: F811
     run = sites(1)
@@ -43,7 +43,7 @@ def test_a_loader_outlives_the_ctrl_c_that_its_whole_process_group_gets(sites, m
     assert run.train() == [0], run.started[0].text
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "mistake",
     [('__name__ == "__main__"', "True"), ("num_workers=1", "num_workers=1, collate_fn=lambda samples: samples[0]")],
@@ -59,6 +59,7 @@ def test_a_script_that_only_forks_can_run_is_told_both_fixes(sites, mistake):  #
     assert "rank 0" not in text
 
 
+@pytest.mark.costly
 def test_a_plain_script_that_trains_in_a_child_process_keeps_its_ctrl_c(tmp_path):
     (tmp_path / "train.py").write_text("""\
 import multiprocessing, signal, sys

@@ -12,7 +12,7 @@ from tests.degan.features.script.test_workers import sites  # noqa: F401
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("is_missed", [False, True])
 def test_one_member_is_killed_and_resumes_bitwise(sites, is_missed):  # noqa: F811
     inside = "if (epoch, W) == (2, 1) and os.path.exists(f'{HERE}/kill'): os.kill(os.getpid(), signal.SIGKILL)"
@@ -41,6 +41,7 @@ Session.send = lambda self, peer, *words: lost.remove(words[:2]) if words[:2] in
 """
 
 
+@pytest.mark.costly
 def test_a_lost_answer_does_not_hold_a_round_without_a_deadline(sites):  # noqa: F811
     run = sites(2, "bus.min_peers=1", "bus.lease_s=2", before=LOSE_ANSWER)
     assert run.train() == [0, 0]
@@ -60,6 +61,7 @@ degan.rounds = lambda model, keep, **more: rounds(model, keep=[*keep, accountant
 """
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("killed_in", "counted"), [(1, [0, 0, 1, 2, 3]), (3, [0, 1, 2, 2, 3])])
 def test_an_accountant_counts_the_passes_that_were_sent_after_the_checkpoint(sites, killed_in, counted):  # noqa: F811
     inside = (

@@ -27,6 +27,7 @@ def start(home, *steps):
     return sum(count for *_, count in accountant.history)
 
 
+@pytest.mark.costly
 def test_a_restored_or_lost_folder_forgets_no_pass(tmp_path):
     home = tmp_path / "w0"
     assert start(home, 1, 2) == 6

@@ -116,7 +116,7 @@ os.rename(f"{folder}.tmp", folder)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_plain_save_in_a_pass_ends_as_the_joint_model(tmp_path, redis_url):
     lines = {"inside": PLAIN_SAVES, "arguments": "rounds=2, keep=[optimiser]"}
     with contextlib.closing(Sites(tmp_path, redis_url, 2, **lines)) as run:

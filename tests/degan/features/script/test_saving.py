@@ -56,7 +56,7 @@ def stop_in_a_long_pass(sites, mode, number, *more, before=QUICKLY, line="saved 
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @with_each_mode
 def test_workers_that_are_killed_in_a_long_pass_after_their_notice_repeat_only_that_pass(sites, mode):  # noqa: F811
     run, _ = stop_in_a_long_pass(sites, mode, signal.SIGTERM)
@@ -71,8 +71,7 @@ def test_workers_that_are_killed_in_a_long_pass_after_their_notice_repeat_only_t
     assert_equal(run.saved("top2", 1)["0.weight"], expected["0.weight"])
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("mode", "route", "has_previous"),
     [("fedadam", "leader", True), ("streaming_diloco", "direct", False), ("streaming_diloco", "all_reduce", False)],
@@ -99,8 +98,7 @@ def test_without_a_copy_or_shared_weights_nothing_is_saved_and_the_log_says_so(s
     assert not checkpoints_of(run.run / "w0")
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["federated", "streaming_diloco"])
 def test_an_interim_checkpoint_changes_nothing_in_the_training_that_continues(sites, mode):  # noqa: F811
     run, workers = stop_in_a_long_pass(sites, mode, signal.SIGUSR2)
@@ -137,7 +135,7 @@ def test_a_longer_schedule_is_reported_at_a_resume_and_followed_in_a_fork(sites)
     assert "rate 2 0.5\n" in forked and "rate 3 0.25\n" in forked and "degan fork" not in forked
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_passes_of_one_step_are_not_saved_each_and_resume_bitwise(sites):  # noqa: F811
     mode = "mode.name=partial_exchange", "mode.codec=sign", "keep_local=[classifier.3]", "run.keep_checkpoints=20"
     arguments = "over=range(12), steps=1, keep=[optimiser]"

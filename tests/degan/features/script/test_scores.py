@@ -62,7 +62,7 @@ def test_a_field_of_the_record_tells_a_validation_from_a_metric_that_is_named_li
     assert table.name_from_record({"metric": "validation dice", "better": "higher", "ranks": False}) == names[2]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_accuracy_by_class_is_the_recall_of_scikit_learn(tmp_path):
     logits = torch.cat([LOGITS, torch.full((60, 1), -9.0)], dim=1)
     score_statistics.write(tmp_path / "scores", compute_scores(logits, LABELS, {"f1": f1, "error": "loss"}, PATIENTS))
@@ -87,7 +87,7 @@ def test_the_order_of_the_cases_changes_no_pair():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_an_interval_is_the_same_after_the_way_through_a_file(tmp_path):
     found = [compute_scores(logits, LABELS, "auroc", PATIENTS) for logits in (LOGITS, LOGITS + torch.eye(3)[LABELS])]
     score_statistics.write(tmp_path / "rows", found[0])

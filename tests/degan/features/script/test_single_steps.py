@@ -83,6 +83,7 @@ def test_a_step_on_a_device_moves_only_its_part_and_ends_with_the_weights_of_the
     assert moved == [(PART_BYTES, PART_BYTES, 1)] * 16
 
 
+@pytest.mark.costly
 def test_a_nan_between_two_checks_ends_its_worker_and_reaches_no_model(sites):  # noqa: F811
     inside = "if W == 1 and step >= 5: model[2].weight.data.fill_(torch.nan)"
     run = stepping(sites, *IN_PARTS, steps=20, before=ON_DEVICE, inside=f"{inside}\nsave(f'end{{step}}')")
@@ -117,6 +118,7 @@ def test_in_gossip_a_trained_ema_is_not_mixed_with_an_untrained_one(sites):  # n
     assert (run.saved("final", 0)["ema.0.weight"] - updated).norm() < (first - updated).norm() / 3
 
 
+@pytest.mark.costly
 def test_a_worker_stops_if_its_untrained_ema_would_enter_the_mean(sites):  # noqa: F811
     run = stepping(
         sites,
@@ -130,7 +132,7 @@ def test_a_worker_stops_if_its_untrained_ema_would_enter_the_mean(sites):  # noq
     assert run.train() == [0, 0, 2] and "ema: " in run.started[2].text
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", [IN_PARTS, ["mode.name=gossip"]], ids=["parts", "gossip"])
 def test_workers_with_identical_updates_stop(sites, mode):  # noqa: F811
     gradient = "model(torch.ones(2, 20)).sum().backward()"
@@ -152,6 +154,7 @@ model.to(device)
     assert "classifier.order is not shared" in run.started[run.train().index(2)].text.splitlines()[-1]
 
 
+@pytest.mark.costly
 def test_a_joiner_without_a_checkpoint_takes_its_helpers_epoch(sites):  # noqa: F811
     before = """\
 import time

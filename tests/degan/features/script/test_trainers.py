@@ -396,7 +396,7 @@ class Witness(EMAWeightAveraging):
 """
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("first", [False, True])
 def test_two_sites_end_with_the_weighted_mean_of_their_emas_and_their_tests_count(sites, first):
     frozen = "model.layers[3].requires_grad_(False)"
@@ -411,7 +411,7 @@ def test_two_sites_end_with_the_weighted_mean_of_their_emas_and_their_tests_coun
     assert_stored(run)
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("lines", "mode", "warning"),
     [
@@ -437,6 +437,7 @@ def test_an_average_that_the_mode_would_overshoot_is_refused(sites):
     assert "mode.name" in train(run, code=2) and not steps_of(run)
 
 
+@pytest.mark.costly
 def test_a_finished_run_with_an_ema_keeps_its_model_and_continues_from_the_trained_weights(sites):
     plain, run = sites(1, LIGHTNING, EMA), sites(1, LIGHTNING, EMA)
     plain.train_plainly()
@@ -562,7 +563,7 @@ callbacks, ours = [Ema()], dict(ema=average)
     assert torch.equal(run.saved("final")["layers.0.weight"], stored["ema.0.weight"])
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("script", "state"),
     [
@@ -649,7 +650,7 @@ CLOCKED = {
 }
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("case", CLOCKED)
 def test_a_trainer_by_the_clock_follows_the_progress_through_a_kill(sites, case):
     run = sites(1, *CLOCKED[case], "run.checkpoint_every=1")
@@ -665,7 +666,7 @@ def test_a_trainer_by_the_clock_follows_the_progress_through_a_kill(sites, case)
     assert_stored(run)
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("case", CLOCKED)
 def test_a_late_trainer_by_the_clock_begins_at_the_runs_rate(sites, case):
     run = sites(2, *CLOCKED[case], *LATE)
@@ -676,7 +677,7 @@ def test_a_late_trainer_by_the_clock_begins_at_the_runs_rate(sites, case):
     assert_equal(run.saved("final", 0), run.saved("final", 1))
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("script", "lines"), [*CLOCKED.values(), (LIGHTNING, ""), (HUGGINGFACE, "")], ids=range(4))
 def test_trainers_end_alike_in_a_stream_with_and_without_a_clock(sites, script, lines):
     run = sites(2, script, lines, "mode.name=streaming_diloco")
@@ -691,6 +692,7 @@ def test_a_trainer_by_the_clock_warns_of_its_own_schedule_and_limit(sites):
     assert "degan.progress()" in text and "limit" in text and len(steps_of(run)) == 6
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("ours", ["dict()", "dict(steps=4)"])
 def test_the_progress_of_a_trainer_without_a_clock_grows_with_each_step(sites, ours):
     lines = f"ours = {ours}; step = lambda optimiser, cases: print('progress', degan.progress())"

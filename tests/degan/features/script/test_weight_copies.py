@@ -47,7 +47,7 @@ def test_an_unusable_declaration_is_refused(given):
         sent([given])
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_master_weights_keep_their_precision_across_a_resume_and_are_not_exported(tmp_path, redis_url):
     with contextlib.closing(Sites(tmp_path, redis_url, 2)) as sites:
         sites.script.write_text(SCRIPT)

@@ -64,6 +64,7 @@ def test_alone_is_tested_at_its_best_validation(again, is_at_top, ideal, expecte
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=4)
 @pytest.mark.parametrize("how", [{}, {"is_at_top": True}, {"every": 3}])
 @pytest.mark.parametrize(
     ("joint", "chosen", "weight"), [(10, "joint", 10), (9, "fine-tuned", 10), (14, "blend", 10), (40, "alone", 6)]

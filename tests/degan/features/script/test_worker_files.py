@@ -188,7 +188,7 @@ def test_each_worker_reloads_its_own_checkpoints_and_none_is_lost(project, out):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 def test_a_run_without_peers_leaves_nothing_among_the_results(project, out):
     since_s = now(project.folder)
     project.train(SAVES.replace("{W} {", "joint {"), out)
@@ -263,7 +263,7 @@ def test_a_host_with_one_worker_shares_no_file(project):
     assert project.warnings() == []
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_site_that_has_trained_on_anothers_file_is_named_first(tmp_path, redis_url):
     before = """
 os.chdir(HERE)
@@ -375,7 +375,7 @@ def test_a_worker_that_clears_old_checkpoints_spares_those_of_another(project):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("save", "remove"),
     [("torch.save(W, name)", "os.remove"), ("os.makedirs(name); torch.save(W, f'{name}/w')", "shutil.rmtree")],
@@ -553,6 +553,7 @@ def test_outside_a_run_the_folder_for_results_is_the_default(tmp_path, monkeypat
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize(
     ("call", "named"),
     [

@@ -33,7 +33,7 @@ def sites(tmp_path, redis_url):
         one.close()
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("dtype", "mode"), [("float32", "federated"), ("float64", "federated"), ("bfloat16", "partial_exchange")]
 )
@@ -70,7 +70,7 @@ def test_two_workers_begin_alike_get_the_weighted_mean_and_export_it(sites, tmp_
     assert_equal(load_file(tmp_path / "model.safetensors"), run.saved("top2"))
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", ["fedadam", "diloco", "slowmo", "gossip", "partial_exchange"])
 def test_an_algorithm_that_averages_begins_alike_and_brings_the_workers_together(sites, mode):
     run = sites(2, f"mode.name={mode}")
@@ -91,7 +91,7 @@ def test_partial_exchange_sends_the_raw_parts_of_a_16_bit_model_in_16_bits(sites
     assert third["received_bytes"] < 4.1 * 500_000 and second["received_bytes"] > 2 * 500_000
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("mode", ["federated", "gossip"])
 def test_a_model_of_16_bits_travels_in_16_bits(sites, mode):
     wide = "model.register_parameter('wide', torch.nn.Parameter(torch.randn(250_000)))"
@@ -102,7 +102,7 @@ def test_a_model_of_16_bits_travels_in_16_bits(sites, mode):
     assert 1 < last["received_bytes"] / ((1 + last["step"]) * 500_000) < 1.1
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("route", ["direct", "all_reduce"])
 def test_large_initial_weights_leave_the_node_once_all_have_them(sites, route):
     before = "import degan.core.runtime.meeting; degan.core.runtime.meeting.KEPT_INITIAL_BYTES = 0"
@@ -116,6 +116,7 @@ if W == epoch == 0:
     assert_equal(run.saved("top0", 1), run.saved("top0", 0))
 
 
+@pytest.mark.costly
 def test_the_initial_weights_spread_over_a_graph(sites):
     run = sites(4, "mode.name=gossip", "mode.graph.kind=ring")
     assert run.train() == [0] * 4
@@ -134,6 +135,7 @@ def test_a_killed_run_resumes_bitwise(sites, dtype, mode):
     assert_equal(killed.saved("final", 1), whole.saved("final", 1))
 
 
+@pytest.mark.costly
 def test_a_worker_runs_ahead_by_its_slack_and_the_killed_run_resumes_from_there(sites):
     """Worker 1 stays in its second pass until worker 0 has saved two more checkpoints; then both die."""
     inside = """\
@@ -153,6 +155,7 @@ if os.path.exists(f"{HERE}/kill") and (W, epoch) in ((0, 3), (1, 1)):
     assert_equal(killed.saved("final", 0), killed.saved("final", 1))
 
 
+@pytest.mark.costly
 def test_the_other_of_two_finishes_if_the_leader_dies_before_it_has_posted_a_round(sites):
     before = """\
 from peers.rounds.rounds import LeaderRounds
@@ -169,6 +172,7 @@ LeaderRounds.post = post_or_die"""
     assert "finished after 4 rounds" in run.started[1].text and "rejoining" not in run.started[1].text
 
 
+@pytest.mark.costly
 def test_another_worker_leads_after_the_leaders_death_and_all_stop_together(sites):
     inside = (
         "if (epoch, W) == (1, 0): os.kill(os.getpid(), signal.SIGKILL)\n"
@@ -209,7 +213,7 @@ MISTAKES = {
 }
 
 
-@pytest.mark.cases_in_ci(3)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("mistake", "worker", "mode"),
     [
@@ -232,7 +236,7 @@ def test_a_script_that_ends_early_leaves_and_the_other_one_finishes(sites, mista
         assert said in last and f"{place}: " in last
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("line", "said"),
     [
@@ -273,6 +277,7 @@ def test_workers_of_one_folder_wait_for_a_script_that_is_still_reading_its_data(
     assert (first.end(), slow.end()) == (0, 0) and run.has_saved("top0", 1)
 
 
+@pytest.mark.costly
 def test_a_late_worker_joins_during_a_long_pass_with_the_shared_weights(sites):
     wait = "import time\nwhile epoch == 1 and W == 0 and not os.path.exists(f'{HERE}/go'): time.sleep(0.01)"
     run = sites(2, "bus.begin_with=1", "connect_timeout_s=0.5", "bus.lease_s=3", "run.steps=6", inside=wait)

@@ -46,6 +46,7 @@ def test_an_algorithm_ends_with_the_weights_of_plain_rounds(name):
     np.testing.assert_allclose(found, expected, atol=1e-6)
 
 
+@pytest.mark.costly
 def test_a_gan_with_local_discriminators_has_the_plain_generator_and_the_mean_of_the_counters():
     more = {"keep_local": ["discriminator"]}
     settings = experiment(3, "dcgan", {"algorithm": "sgd"}, more=more, local_steps=4, stragglers={"fraction": 0.34})
@@ -122,6 +123,7 @@ def test_a_sum_of_too_few_is_never_opened_and_their_updates_serve_the_next_round
     assert [(one.k, one.r) for one in sent] == [("masked", 1), ("decline", 1), ("masked", 2), ("seed", 2)]
 
 
+@pytest.mark.costly
 def test_the_record_has_what_the_site_was_told_and_the_batches_are_secret(tmp_path, capsys):
     values = plain()
     runs = [degan.train(values, out=tmp_path / name, processes=False) for name in "ab"]
@@ -165,6 +167,7 @@ class HalfShared(OnRounds):
         return {"generator": answers.mean("generator")}
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("algorithm", "named"), [(Median, "merge"), (Picky, "choose"), (Swapping, "swapped"), (HalfShared, "start")]
 )

@@ -24,7 +24,7 @@ from tests.support.learner_views import model_of
 from tests.support.pretrained import random_resnet
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_scripts_get_the_weighted_mean_and_draw_secret_batches(sites):  # noqa: F811
     drawn = "if epoch == 0: print('drawn', torch.rand(1).item(), np.random.rand(), random.random(), flush=True)"
     run = sites(3, "privacy.secure_sum=3", "run.record=true", before="torch.manual_seed(0)", inside=drawn)
@@ -53,7 +53,7 @@ def test_a_worker_that_ends_within_a_round_keeps_the_shared_model_in_its_network
     np.testing.assert_array_equal(model_of(fleet.run(1, live)[1]), first)
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_the_pretrained_classifier_is_the_same_from_masked_sums(images, cache, tmp_path):  # noqa: F811
     random_resnet(cache, below="m")
     settings = experiment(images, peers=3, run={"personal": True, "record": True})

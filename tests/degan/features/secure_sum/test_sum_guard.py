@@ -109,7 +109,7 @@ def trained_on(setup):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("seed", range(4))
 def test_in_any_sequence_exactly_the_new_differences_wait(tmp_path, monkeypatch, seed):
     site = Site(tmp_path / "data", seed)

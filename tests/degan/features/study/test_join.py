@@ -156,6 +156,7 @@ def test_a_check_names_all_that_is_wrong(study, started, capsys):
     assert "seed" in error and "connection refused" in error and started[0][-1] == "--dry-run"
 
 
+@pytest.mark.costly(in_ci=3)
 @pytest.mark.parametrize(
     ("of_study", "own", "used"),
     [
@@ -195,6 +196,7 @@ def test_where_the_study_lets_a_site_train_alone_the_site_decides_how(study, sta
     assert degan.settings.load(study.file, settings_of(started[0])).bus.on_isolation == "go_on"
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("step", "code"), [(100, 2), (20, 0)])
 def test_a_result_of_other_code_is_not_offered_as_that_of_the_new_code(study, started, monkeypatch, capsys, step, code):
     monkeypatch.setattr(join.pages, "report", lambda *given: None)

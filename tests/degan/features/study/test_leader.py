@@ -226,7 +226,7 @@ def test_a_site_whose_code_fails_is_named_and_a_stopped_one_is_told_its_own_comm
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_leader_is_told_from_the_start_that_a_mode_leaves_no_model(make, capsys):  # noqa: F811
     study = make()
     edit(study, "{name: federated, local_steps: 2, fraction: 1}", "{name: cellular, grid: [1, 3], neighbourhood: none}")
@@ -234,8 +234,7 @@ def test_the_leader_is_told_from_the_start_that_a_mode_leaves_no_model(make, cap
     assert main(["report", "study.yaml"]) == 0 and "no final model: with mode.neighbourhood" in capsys.readouterr().out
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_the_leader_sees_a_verdict_only_where_the_study_collects_them(make, stack, capsys, is_shared):  # noqa: F811
     study = make()
@@ -262,7 +261,7 @@ def test_the_leader_sees_a_verdict_only_where_the_study_collects_them(make, stac
         assert "90 of 100" in shown and ("80.0%" in shown) == is_shared
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_report_needs_the_relay_and_a_folder_of_its_own(make, capsys):  # noqa: F811
     study = make()
     assert main(["report", "study.yaml"]) == 2 and "study.study" in capsys.readouterr().err

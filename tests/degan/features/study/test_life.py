@@ -141,7 +141,7 @@ def live(make, tmp_path, examples, steps):
     run_state_machine_as_test(machine, settings=settings(**limits, suppress_health_check=list(HealthCheck)))
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_any_order_of_events(tmp_path):
     live(Study, tmp_path, examples=25, steps=20)
 

@@ -64,6 +64,7 @@ def fill_disk_after_one_step(patch):
     patch.setattr(attendance.Attendance, "write", writing)
 
 
+@pytest.mark.costly
 def test_the_leaders_record_outlives_full_disks_an_empty_relay_and_a_lost_folder(study, monkeypatch):
     settings = study.settings(run={"steps": STEPS})
     with monkeypatch.context() as patch:
@@ -87,6 +88,7 @@ def test_the_leaders_record_outlives_full_disks_an_empty_relay_and_a_lost_folder
     assert (record.took_part, record.unknown) == ([(1, STEPS)], []) and study.reports["berlin"] is report
 
 
+@pytest.mark.costly
 def test_without_a_leader_what_is_lost_is_unknown(study, monkeypatch):
     settings = study.settings(run={"steps": STEPS}, mode={"name": "partial_exchange", "slack": 0})
     fill_disk_after_one_step(monkeypatch)
@@ -98,6 +100,7 @@ def test_without_a_leader_what_is_lost_is_unknown(study, monkeypatch):
     assert attendance.read(study.root / "berlin/w1", 1).unknown == [(1, STEPS)]
 
 
+@pytest.mark.costly
 def test_a_mark_has_what_the_ledger_has_charged_also_after_a_lost_folder(study, tmp_path_factory, monkeypatch):
     random_resnet(cache := tmp_path_factory.mktemp("cache"), below="layer4")
     monkeypatch.setenv("DEGAN_CACHE", str(cache))

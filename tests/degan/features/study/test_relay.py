@@ -111,6 +111,7 @@ def test_a_site_whose_seat_goes_to_another_is_out_for_good_and_the_others_stay_c
     assert (is_in(hamburg), is_in(bremen), is_in(berlin)) == (False, False, True)
 
 
+@pytest.mark.costly
 def test_a_site_that_was_taken_off_the_list_can_be_withdrawn(study, stack):
     study.relay()
     paris = connected(stack, invite(study, "paris"))
@@ -118,6 +119,7 @@ def test_a_site_that_was_taken_off_the_list_can_be_withdrawn(study, stack):
     assert main(["invite", str(study.file), "--site", "paris", "--withdraw"]) == 0 and not is_in(paris)
 
 
+@pytest.mark.costly
 def test_a_new_key_voids_all_invitations_and_keeps_the_identity(study, stack):
     study.relay()
     before = invite(study, "berlin")
@@ -130,6 +132,7 @@ def test_a_new_key_voids_all_invitations_and_keeps_the_identity(study, stack):
     assert before.files["run.key"] != after.files["run.key"] == invite(study, "hamburg").files["run.key"]
 
 
+@pytest.mark.costly
 def test_the_relay_follows_a_new_host_and_port(make, stack):  # noqa: F811
     study = make(host="relay.invalid")
     studies.create_folder(degan.settings.load(study.file), study.folder / "study.study", NOW)
@@ -146,6 +149,7 @@ def test_the_relay_follows_a_new_host_and_port(make, stack):  # noqa: F811
     assert "\nbind * " in (home / "redis.conf").read_text()
 
 
+@pytest.mark.costly
 def test_invite_trusts_no_authority_of_the_system(study, monkeypatch):
     studies.create_folder(degan.settings.load(study.file), study.folder / "study.study", NOW)
     other = Authority("of the system", 2, NOW)
@@ -174,6 +178,7 @@ def test_invite_trusts_no_authority_of_the_system(study, monkeypatch):
     assert list(usages) == [ExtendedKeyUsageOID.CLIENT_AUTH]
 
 
+@pytest.mark.costly
 def test_the_marks_of_finished_sites_survive_a_restart_and_nothing_else_does(study, stack):
     relay = study.relay()
     hamburg, berlin = invite(study, "hamburg"), invite(study, "berlin")
@@ -191,6 +196,7 @@ def test_the_marks_of_finished_sites_survive_a_restart_and_nothing_else_does(stu
     assert connected(stack, berlin).xrange(f"degan:{berlin.study}:0:life:board:result") == []
 
 
+@pytest.mark.costly
 def test_the_leader_asks_every_site_to_stop(study, stack):
     study.relay()
     buses = [bus_of(stack, invite(study, site)) for site in ("hamburg", "paris")]
@@ -253,7 +259,7 @@ def test_join_passes_a_signal_on_and_restores_its_secrets(tmp_path, number):
     assert (secrets / "run.key").read_text() == "ab" and not (secrets / "run.key").stat().st_mode & 0o077
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_a_second_name_on_the_relay_leaves_the_first_as_it_is(study, stack, capsys, is_stored):
     study.relay()
@@ -277,6 +283,7 @@ def test_a_second_name_on_the_relay_leaves_the_first_as_it_is(study, stack, caps
     assert main([*words, "--out", "again"]) == 0 and "locks berlin, paris out" in capsys.readouterr().err
 
 
+@pytest.mark.costly
 def test_a_site_is_told_whom_to_ask_for_a_larger_relay(study):
     study.relay("--memory", "3mb")
     invited = invite(study, "hamburg")
@@ -292,6 +299,7 @@ def test_a_site_is_told_whom_to_ask_for_a_larger_relay(study):
     assert "--memory" in refusal.value.fix and "redis.conf" not in str(refusal.value)
 
 
+@pytest.mark.costly
 def test_invite_waits_for_a_relay_that_is_starting(study, stack, capsys, monkeypatch):
     monkeypatch.setattr(relay_command, "APPEAR_TIMEOUT_S", 60)
     relay = study.start("relay", "relay", study.file)

@@ -37,6 +37,7 @@ def figures(study):
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize("liar", [0, 1, 2])
 def test_one_site_cannot_replace_the_model(study, liar):
     *three, late = invited(study)

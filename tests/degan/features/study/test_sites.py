@@ -81,7 +81,7 @@ def make(tmp_path):
         yield new
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("lost", ["*", "*:board:result"])
 def test_late_sites_end_with_the_model_of_a_finished_site_that_is_started_again(make, lost):
     sites = make()
@@ -101,7 +101,7 @@ def test_late_sites_end_with_the_model_of_a_finished_site_that_is_started_again(
     assert "jena took part in no round" in run_page(run)
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "settings"), [("multi_discriminator", ()), ("federated", ("conditional=true", "class_statistics=true"))]
 )
@@ -113,6 +113,7 @@ def test_sites_in_rounds_name_the_same_weights_also_from_their_checkpoints(make,
     assert "differs" not in again.text and len(set(sites.weights())) == 1 and len(sites.weights()) == 3
 
 
+@pytest.mark.costly
 def test_a_late_site_ends_with_the_model_of_the_majority(make):
     sites, three = make(), "bus.begin_with=3"
     sites.finish(*(sites.start(site, three) for site in range(3)))
@@ -141,7 +142,7 @@ def test_a_round_in_which_the_last_peer_dies_is_repeated(make):
     assert sites.record(1).took_part[0] in ((1, 2), (1, 8)) and not sites.record(1).unknown
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "fault"),
     release_except(
@@ -169,6 +170,7 @@ def test_the_last_site_waits_and_goes_on_with_whoever_comes(make, mode, fault, l
         assert sites.model(2, 16) == sites.model(stayer, 16)
 
 
+@pytest.mark.costly
 def test_a_site_that_returns_hears_that_the_other_has_trained_alone(make):
     sites, alone = make(), "bus.on_isolation=go_on"
     sites.finish(sites.start(0, alone), sites.start(1, alone, script={3: "term"}))
@@ -180,6 +182,7 @@ def test_a_site_that_returns_hears_that_the_other_has_trained_alone(make):
     assert state.run_state(read_run(sites.run(1))).name == "finished"
 
 
+@pytest.mark.costly
 def test_the_site_that_left_the_result_gets_it_and_the_study_can_be_extended(make):
     sites = make()
     sites.finish(sites.start(0), sites.start(1))
@@ -191,6 +194,7 @@ def test_the_site_that_left_the_result_gets_it_and_the_study_can_be_extended(mak
     assert sites.model(0, 12) == sites.model(1, 12) and sites.record(0).took_part == [(1, 12)]
 
 
+@pytest.mark.costly
 def test_another_study_of_the_same_name_takes_neither_checkpoints_nor_the_result(make):
     sites, other = make(), "security.study=study-2"
     sites.finish(sites.start(0), sites.start(1))
@@ -201,7 +205,7 @@ def test_another_study_of_the_same_name_takes_neither_checkpoints_nor_the_result
     assert sites.record(2).took_part == [(1, 8)]
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["federated", "partial_exchange"])
 def test_stop_at_a_site_stops_that_site_only(make, mode, capsys):
     sites, steps = make(mode), "run.steps=100000"
@@ -223,7 +227,7 @@ def test_stop_at_a_site_stops_that_site_only(make, mode, capsys):
     sites.finish(*others)
 
 
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["partial_exchange", "gossip"])
 def test_among_equals_a_late_site_takes_the_model_of_a_finished_one(make, mode):
     sites = make(mode)

@@ -13,7 +13,7 @@ from tests.support.statistics import write_images
 from tests.support.workers import read_text, wait_for
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_each_site_answers_as_its_policy_allows(make, capsys):  # noqa: F811
     study = make()
     data = "data: {name: folder, classes: [a, b, rare], split: {kind: own}}"

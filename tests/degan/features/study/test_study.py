@@ -190,7 +190,7 @@ def test_a_site_that_was_away_at_the_end_gets_the_final_model(make, monkeypatch)
     assert mine.keys() == theirs.keys() and all((mine[name] == theirs[name]).all() for name in mine)
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_a_site_whose_invitation_is_withdrawn_is_out_and_the_others_go_on(make):
     study = make(steps=100_000)
     study.relay()

@@ -94,7 +94,7 @@ def study(tmp_path_factory):
     return train(tmp_path_factory.mktemp("runs") / "study", ["1:80", "2:80", "3:30"], data={"validation": 0.2}, run=run)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_test_site_changes_nothing_and_tests_the_final_model_on_all_its_data(study, tmp_path):
     without = train(tmp_path / "without", ["1:80", "2:80"], data={"validation": 0.2})
     final = weights_in(without / "w0/checkpoints")
@@ -118,7 +118,7 @@ def test_each_lone_model_is_tested_at_every_site(study):
     assert "lone_model" in {line["kind"] for line in read_lines(study / "w0/sent.jsonl")}
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_lone_model_stays_without_consent_and_copies_of_training_data_are_not_tested(tmp_path):
     settings = {"test_sites": [2], "cross_test": True, "share_lone_model": False, "record": True}
     mode = {"name": "gossip", "graph": {"kind": "ring"}}
@@ -219,7 +219,7 @@ def test_a_bare_file_is_checked_against_the_settings_of_its_run(study, tmp_path)
         train(tmp_path / "run", ["1:80"], data=data, init_from=file, run={"evaluate_only": True})
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_grid_over_folds_gives_the_accuracy_of_the_pooled_predictions(tmp_path):
     runs, right = [], 0
     for fold in range(2):

@@ -61,6 +61,7 @@ def test_the_headline_says_what_was_measured_and_why_little_is_to_gain():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("split", [{"kind": "iid"}, {"kind": "classes", "groups": [[0, 1], [2, 3]]}])
 def test_from_the_settings_to_the_verdict(split, tmp_path, monkeypatch):
     counts = []

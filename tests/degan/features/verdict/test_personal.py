@@ -67,7 +67,7 @@ def level(run, model, worker=0):
 
 
 @pytest.mark.slow
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=2)
 @pytest.mark.parametrize(
     ("valid", "chosen", "metrics"),
     [(4, "alone", squared), (50, "joint", closeness), (50.5, "fine-tuned", squared), (30, "blend", closeness)],
@@ -89,7 +89,7 @@ def test_the_personal_model_is_the_candidate_that_fits_the_validation_data(valid
     assert f"personal ({chosen})" in page and "worker 0, other sites" in page
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_without_validation_data_the_training_patients_decide_and_not_the_test(tmp_path):
     run = study(tmp_path / "a", "1::50")
     found = verdict.read(run.folder / "w0").personal
@@ -138,7 +138,7 @@ def test_a_personal_model_is_never_that_of_an_earlier_end_and_stays_on_its_host(
     assert [line["value"] for line in lines if line["metric"] == "mse"] == pytest.approx([25, 0])
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_classifiers_figures_are_those_of_its_stored_models(tmp_path):
     settings = {
         "peers": 2,
@@ -224,7 +224,7 @@ def test_a_model_that_a_run_lacks_is_refused_with_the_reason(run, name, word):
         degan.load(FOLDERS / run, name=name)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_finished_run_is_not_judged_on_data_that_it_has_not_trained_on(tmp_path):
     def add(numbers):
         for site, label, number in itertools.product("ab", (0, 1), numbers):

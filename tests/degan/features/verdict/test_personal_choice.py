@@ -147,8 +147,7 @@ def memorise(out, patients, metrics=squared):
     return run, verdict.read(run.folder / "w0").personal
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(("enough", "counts"), [(200, [4, 4, 4]), (4, [4])])
 def test_a_fold_holds_out_whole_patients(enough, counts, tmp_path, monkeypatch):
     calls, choose = [], personal.choose
@@ -166,8 +165,7 @@ def test_a_fold_holds_out_whole_patients(enough, counts, tmp_path, monkeypatch):
     assert found.cross_validation["alone"] == 1
 
 
-@pytest.mark.slow
-@pytest.mark.cases_in_ci(1)
+@pytest.mark.costly
 @pytest.mark.parametrize(("patients", "max_batches"), [(2, 10), (12, 9)])
 def test_without_evidence_it_is_the_joint_model_and_undecided_everywhere(patients, max_batches, tmp_path, monkeypatch):
     monkeypatch.setattr(candidates, "MAX_BATCHES", max_batches)
@@ -180,7 +178,7 @@ def test_without_evidence_it_is_the_joint_model_and_undecided_everywhere(patient
     assert "use its personal model" not in (run.folder / "w0/log.txt").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_metric_that_fails_on_training_samples_leaves_the_verdict(tmp_path):
     def only_held_out(model, batch):
         assert batch[0].min() >= 30, "a training sample"
@@ -216,7 +214,7 @@ def test_a_lone_model_that_an_earlier_version_kept_is_not_advised(why_not, tmp_p
     assert "undecided" in text and "degan evaluate" in text and "use its personal model" not in text
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_a_pretrained_classifiers_fold_is_in_no_candidates_sums(tmp_path, monkeypatch):
     random_resnet(tmp_path / "cache", below="m")
     random = np.random.default_rng(0)

@@ -80,7 +80,7 @@ def test_a_classifiers_report_opens_with_its_results(classified):
     assert counts.trace() / counts.sum() == pytest.approx(accuracy)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_alone_is_the_local_mode_on_as_many_batches(tmp_path):
     def classifier():
         return nn.Sequential(nn.Flatten(), nn.Dropout(0.5), nn.Linear(64, 10))
@@ -141,7 +141,7 @@ def test_a_request_to_stop_ends_the_verdict_and_keeps_the_run(classified, tmp_pa
     assert "--baseline" in stream.getvalue() and not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_arena_ranks_by_utility(tmp_path, capsys):
     words = ["--task", "digits-gan", "--set", "conditional=true", "--set", "run.metrics=[utility]", "--steps", "10"]
     words += ["--seeds", "1", "--rates", "1", "--points", "1", "--at-once", "1", "--out", str(tmp_path)]
@@ -149,7 +149,7 @@ def test_the_arena_ranks_by_utility(tmp_path, capsys):
     assert re.search(r"rate +utility.*\n.* \d+\.\d%", capsys.readouterr().out)
 
 
-@pytest.mark.release
+@pytest.mark.costly
 def test_a_conditional_gan_on_a_folder(tmp_path, capsys):
     random = np.random.default_rng(0)
     for shade, (name, train, test) in enumerate([("a", 20, 6), ("b", 20, 6), ("rare", 1, 1), ("unseen", 20, 0)]):

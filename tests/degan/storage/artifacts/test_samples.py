@@ -131,7 +131,7 @@ def test_an_array_is_written_in_bounded_memory(tmp_path):
     assert peak < 6e6
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_folder_is_written_in_bounded_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(samples, "save_png", lambda path, picture: path.touch())
     batch, peaks = unlabelled(images(50, (1, 1, 1))), {2: [], 40: []}

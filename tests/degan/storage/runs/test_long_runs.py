@@ -71,7 +71,7 @@ def test_a_thinned_record_has_the_figures_of_all_lines(folder, monkeypatch, rest
     assert figures(whole)["symptoms"] and whole.workers[0].last("score") == 1001
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_all_workers_keep_the_same_steps(folder):
     for worker in (0, 1):
         write_lines(folder / f"w{worker}" / "stats.jsonl", [stats_line(worker, 10 * n) for n in range(1, 20_001)])

@@ -80,6 +80,7 @@ def shown(seat, capsys):
     return " ".join(capsys.readouterr().out.split())
 
 
+@pytest.mark.costly
 def test_a_new_seat_waits_for_its_own_operator_and_for_each_partner(secure, capsys):
     secure.serve(*"abc")
     secure.submit()
@@ -103,6 +104,7 @@ def test_a_new_seat_waits_for_its_own_operator_and_for_each_partner(secure, caps
     assert secure.states(5) == "waiting waiting declined" and "the part of c" in shown("a", capsys)
 
 
+@pytest.mark.costly
 def test_changed_data_waits_for_that_site_and_its_details_stay_there(secure, capsys):
     secure.serve(*"abc")
     secure.submit()
@@ -119,6 +121,7 @@ def test_changed_data_waits_for_that_site_and_its_details_stay_there(secure, cap
     assert secure.states(2) == "finished finished finished"
 
 
+@pytest.mark.costly
 def test_statistics_with_a_new_seat_begin_when_all_have_approved(secure):
     secure.serve(*"abc")
     secure.submit()
@@ -192,6 +195,7 @@ def test_a_service_of_the_release_keeps_all_and_remembers_its_sums(secure):
     assert [(one.kind, one.cohort) for one in earlier] == [("statistics", tuple("abc")), ("sums", tuple("abc"))]
 
 
+@pytest.mark.costly
 def test_one_approval_covers_the_folds_of_a_grid_and_no_other_data(secure, capsys):
     secure.serve("a", "b", "c")
     secure.submit()
@@ -236,6 +240,7 @@ def meets(secure, seat, partner, identity):
     return True
 
 
+@pytest.mark.costly
 def test_a_changed_identity_waits_for_each_partner_and_then_the_experiment_continues(secure, capsys):
     secure.serve(*"abc")
     secure.submit("--grid", "seed=1,2")
@@ -253,6 +258,7 @@ def test_a_changed_identity_waits_for_each_partner_and_then_the_experiment_conti
     assert not meets(secure, "a", "c", b"old")
 
 
+@pytest.mark.costly
 def test_a_sum_that_can_do_without_a_changed_identity_continues_while_it_is_asked(secure, capsys):
     Path(FILE).write_text(Path(FILE).read_text().replace("[a, b, c]", "[a, b, c, d]").replace("sum: all", "sum: 3"))
     for seat in "abd":

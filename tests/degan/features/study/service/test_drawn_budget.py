@@ -309,6 +309,7 @@ def test_a_partner_returns_the_charges_without_running_a_worker(world):
     assert sum(known.values()) == pytest.approx(sum(SHARES[:2]) * squared(EPSILON))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("event", ["power failure", at_release("restored relay"), at_release("slow relay")])
 def test_sites_that_have_lost_nothing_wait_for_no_absent_partner(world, event):
     a, b, _ = world.sites
@@ -337,6 +338,7 @@ def test_sites_that_have_lost_nothing_wait_for_no_absent_partner(world, event):
     assert all(line.startswith("privacy: epsilon") for line, _ in a.statements + b.statements)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("backup", ["files", at_release("disk")])
 def test_a_restore_that_loses_only_answers_is_noticed_by_the_site_or_the_organiser(world, monkeypatch, backup):
     a, b, c = world.sites

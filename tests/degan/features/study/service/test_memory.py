@@ -27,7 +27,7 @@ def lose_ledger():
     shutil.rmtree(os.environ["DEGAN_LEDGER"])
 
 
-@pytest.mark.cases_in_ci(2)
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(
     ("witness", "has_backup"), [("copy", True), ("relay", False), ("other sites", False), ("other sites", True)]
 )
@@ -71,6 +71,7 @@ def test_a_site_without_its_newest_state_runs_nothing_unasked(study, capsys, wit
     assert organiser.overview(FILE).experiments[0].state == "finished"
 
 
+@pytest.mark.costly
 def test_a_start_in_a_wrong_folder_leaves_the_right_one_as_it_is(study):  # noqa: F811
     study.serve(*"ab")
     study.submit("--grid", "seed=1,2")

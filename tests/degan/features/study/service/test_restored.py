@@ -37,6 +37,7 @@ def queue():
     }
 
 
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("is_relay_empty", [False, True])
 def test_a_restored_organiser_catches_up_and_takes_a_new_number(study, capsys, is_relay_empty):
     Path("net.py").write_text(CODE)
@@ -77,6 +78,7 @@ def test_an_experiment_with_a_used_number_inherits_nothing_and_moves_to_the_end(
     assert [study.states(number) for number in (2, 3)] == ["waiting accepted unseen"] * 2
 
 
+@pytest.mark.costly
 def test_an_experiment_that_has_begun_keeps_a_used_number_and_the_earlier_run_is_set_aside(study):
     study.serve(*"ab")
     study.submit("--set", "seed=11")

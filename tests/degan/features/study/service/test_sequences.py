@@ -494,6 +494,7 @@ def test_the_sample_in_ci_has_each_event():
 
 
 @pytest.mark.slow
+@pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize(("protection", "seed"), release_except(itertools.product(PROTECTIONS, range(8)), *IN_CI))
 def test_a_study_survives_lost_state(protected, study, forks, protection, seed):
     world = World(study, forks, f"{protection} {seed}")

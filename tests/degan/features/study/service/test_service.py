@@ -209,6 +209,7 @@ def study(tmp_path, monkeypatch):
         yield Study(stack)
 
 
+@pytest.mark.costly
 def test_a_grid_runs_in_turn_and_a_failure_or_a_stop_ends_only_its_experiment(study):
     study.serve(*"abc")
     study.submit("--grid", "seed=1..4")
@@ -245,6 +246,7 @@ def test_a_relay_that_refuses_an_experiment_is_named_once(study, monkeypatch, ca
     assert text.count(loop.NO_ACCESS) == 2 and "connected" not in text
 
 
+@pytest.mark.costly
 def test_a_stopped_experiment_offers_its_checkpoint_and_resumes_when_the_organiser_says_so(study):
     study.serve(*"ab")
     study.submit()
@@ -284,6 +286,7 @@ def test_a_service_shows_a_warning_once_and_the_verdict_of_each_experiment(study
     assert set(runs) <= set(judged)
 
 
+@pytest.mark.costly
 def test_new_code_waits_for_each_site_and_holds_up_no_other_experiment(study, capsys):
     Path("net.py").write_text(CODE)
     study.serve(*"abc")
@@ -310,6 +313,7 @@ def test_new_code_waits_for_each_site_and_holds_up_no_other_experiment(study, ca
     assert study.states(4) == "waiting waiting waiting"
 
 
+@pytest.mark.costly
 def test_the_approval_of_a_script_covers_its_arguments(study):
     Path(FILE).write_text(
         Path(FILE)
@@ -333,6 +337,7 @@ def test_the_approval_of_a_script_covers_its_arguments(study):
         assert main(["approve", "a.invite", str(number)]) == 0
 
 
+@pytest.mark.costly
 def test_the_approval_of_an_algorithm_covers_its_text_and_not_its_numbers(study):
     Path("mine.py").write_text(ALGORITHM)
     study.serve("a")
@@ -342,6 +347,7 @@ def test_the_approval_of_an_algorithm_covers_its_text_and_not_its_numbers(study)
     assert [study.states(number).split()[0] for number in (1, 2, 3, 4)] == ["accepted", "waiting"] * 2
 
 
+@pytest.mark.costly
 def test_a_model_to_evaluate_reaches_each_site_with_its_manifest(study):
     Path(FILE).write_text(
         Path(FILE).read_text().replace("{name: digits}", "{name: folder, root: ., split: {kind: own}}")
@@ -383,6 +389,7 @@ def test_submit_refuses_what_no_site_would_run(study, capsys):
         assert word.partition("=")[0] in capsys.readouterr().err and organiser.submissions(FILE) == []
 
 
+@pytest.mark.costly
 def test_a_site_declines_bad_experiments_and_runs_the_next_good_one(study):
     Path("net.py").write_text("import absent_package\n" + CODE)
     Path("weights.safetensors").write_bytes(b"weights")
@@ -424,6 +431,7 @@ def test_a_site_writes_only_its_own_keys(study):
     assert not any(secret.encode() in path.read_bytes() for path in (study.folder / "relay").iterdir())
 
 
+@pytest.mark.costly
 def test_the_queue_outlives_the_relay_and_a_site_its_reboot(study):
     study.serve(*"ab")
     study.submit("--grid", "seed=1,2")
@@ -444,6 +452,7 @@ def test_the_queue_outlives_the_relay_and_a_site_its_reboot(study):
     assert (study.states(1), study.running()) == ("finished finished missed", {})
 
 
+@pytest.mark.costly
 def test_a_waiting_worker_gives_way_once_its_experiment_lacks_sites(study):
     study.serve(*"abc")
     study.submit("--set", "bus.begin_with=3")
@@ -472,6 +481,7 @@ def own_data(study):
     return study
 
 
+@pytest.mark.costly
 def test_sums_go_on_without_a_site_that_declines_unless_a_guarantee_needs_it(own_data, capsys):
     study, pretrained = own_data, ["--set", "classifier={name: pretrained}"]
     study.set_policy("c", declined=(1, 2, 3, 4))
@@ -490,6 +500,7 @@ def test_sums_go_on_without_a_site_that_declines_unless_a_guarantee_needs_it(own
     assert study.running() == {"a": 4, "b": 4}
 
 
+@pytest.mark.costly
 def test_a_training_that_loses_a_site_that_it_needs_gives_way_and_resumes_with_it(own_data, monkeypatch):
     study = own_data
     monkeypatch.setattr(run_keys, "worker_phase", lambda *given: ("training", False))
@@ -512,6 +523,7 @@ def test_a_training_that_loses_a_site_that_it_needs_gives_way_and_resumes_with_i
         study.end("abc")
 
 
+@pytest.mark.costly
 def test_a_site_declines_the_experiment_that_its_budget_has_no_room_for(own_data, monkeypatch, tmp_path):
     study = own_data
     for site, budget in zip("abc", (4.6, 4.6, 3), strict=True):
@@ -538,6 +550,7 @@ def test_a_site_declines_the_experiment_that_its_budget_has_no_room_for(own_data
     assert study.states(3) == "declined declined declined" and "budget" in study.reason(2, "c")
 
 
+@pytest.mark.costly
 def test_the_relay_keeps_the_newest_models_and_the_sites_offer_an_older_one_on_request(study, monkeypatch):
     monkeypatch.setattr(run_keys, "MAX_KEPT_MODELS", 2)
     study.serve(*"ab")
@@ -619,6 +632,7 @@ def test_serve_refuses_shared_settings_and_prints_a_unit(study, capsys):
     assert ' -m degan serve a.invite --out "my runs/100%%"\n' in capsys.readouterr().out
 
 
+@pytest.mark.costly
 def test_a_service_shows_ever_more_rarely_that_its_worker_runs(study, capsys):
     study.serve(*"ab")
     study.submit()

@@ -46,6 +46,7 @@ def test_a_queued_experiment_names_the_sites_and_why(study, told):  # noqa: F811
     assert organiser.overview(FILE).experiments[1].detail.endswith("waiting for the relay")
 
 
+@pytest.mark.costly
 def test_a_running_worker_names_the_sites_that_it_waits_for(study, told, monkeypatch):  # noqa: F811
     leases = {"a": lease("waiting")}
     monkeypatch.setattr(run_keys, "leases", lambda *given: leases)
