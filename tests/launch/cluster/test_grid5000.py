@@ -30,6 +30,14 @@ G5kConf = G5k = NetemHTB = Any()
 sync_info = Any().sync_info
 """
 LAUNCH = "import json, sys, time; json.dump(sys.argv[1:], open('launched', 'w')); time.sleep({}); sys.exit({})"
+# Python handles a signal that arrives just before a wait only after it, so `signal.pause()` could wait for ever.
+UNTIL_CTRL_C = """
+import signal, sys, time
+signal.signal(signal.SIGINT, lambda *_: sys.exit(77))
+print("trains", flush=True)
+for _ in range(500):
+    time.sleep(0.1)
+"""
 
 
 def write(out, cluster="paravance", walltime="01:00:00", network="10ms,100mbit", overrides=("run.steps=5",)) -> int:
@@ -83,8 +91,7 @@ def test_ctrl_c_gives_the_nodes_back_after_the_workers_have_saved(tmp_path):
     (tmp_path / "enoslib.py").write_text(ENOSLIB)
     (tmp_path / "degan").mkdir()
     (tmp_path / "degan" / "__init__.py").touch()
-    text = "import signal, sys; signal.signal(signal.SIGINT, lambda *_: sys.exit(77)); print('trains', flush=True)"
-    (tmp_path / "degan" / "__main__.py").write_text(f"{text}; signal.pause()")
+    (tmp_path / "degan" / "__main__.py").write_text(UNTIL_CTRL_C)
     command = [sys.executable, "run.py"]
     with subprocess.Popen(
         command, cwd=tmp_path, env=activated(tmp_path), stdout=subprocess.PIPE, text=True, start_new_session=True

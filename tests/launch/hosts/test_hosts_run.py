@@ -28,7 +28,7 @@ exec bash -c "${{!#}}"
 """
 # Python runs this before anything else; only in a worker's place it does something.
 WORKER = """
-import json, os, pathlib, shutil, signal, sys
+import json, os, pathlib, shutil, signal, sys, time
 
 def work(number, config, out):
     from degan.utils.pid_files import hold
@@ -39,8 +39,8 @@ def work(number, config, out):
     with open(home / "log.txt", "a") as log:
         print("2026-12-22 10:00:00 starting", file=log)
     if todo == "fail":
-        if number == "0":
-            signal.pause()
+        while number == "0":
+            time.sleep(0.05)
         print("degan.worker: no pictures in /größe", file=sys.stderr)
         return 2
     print("the loss is 0.25", flush=True)
@@ -54,7 +54,8 @@ def work(number, config, out):
     seen["secret"] = settings.security.secret
     seen["modules"] = sorted(map(str, pathlib.Path().rglob("*.py")))
     (pathlib.Path.home() / f"seen{number}").write_text(json.dumps(seen))
-    signal.signal(signal.SIGUSR2, lambda *_: None)
+    asked = []
+    signal.signal(signal.SIGUSR2, lambda *_: asked.append(True))
     steps = range(10, 11 if todo == "stop" else 21, 10)
     with open(home / "stats.jsonl", "w") as stats:
         for step in steps:
@@ -65,7 +66,8 @@ def work(number, config, out):
             os.mkdir(pathlib.Path.home() / "first")
         except FileExistsError:
             os.kill(int(os.environ["LAUNCHER"]), signal.SIGINT)
-        signal.pause()
+        while not asked:
+            time.sleep(0.05)
     return 0
 
 if "degan.worker" in sys.orig_argv:

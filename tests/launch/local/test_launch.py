@@ -58,7 +58,8 @@ if role != "worker":
         sys.exit(print(f"{role}: no such data", file=sys.stderr) or int(todo[5:]))
     if todo == "wait":
         print("downloading", flush=True)
-        signal.pause()
+        while True:
+            time.sleep(0.05)
     sys.exit(print("data is there"))
 
 number, out = int(words[0]), pathlib.Path(words[words.index("--out") + 1])
