@@ -31,7 +31,7 @@ linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /
 # STAND_IN = {"0": "finish" | "wait" | "deaf" | "late" | "exit N", "prepare": ...}. A worker
 # that waits reads a pipe in its folder until the test opens the other end.
 STAND_IN = r"""
-import json, os, pathlib, re, runpy, signal, socket, sys
+import json, os, pathlib, re, runpy, signal, socket, sys, time
 
 role, words = sys.argv[1], sys.argv[2:]
 if role == "forks":
