@@ -35,6 +35,8 @@ try:
     emulation.add_constraints(roles["worker"], roles["worker"], delay="10ms", rate="1gbit")
     emulation.deploy()
     hosts = ",".join(host.address for host in roles["worker"])
+    # The terminal sends Ctrl-C to the launcher, too, and the nodes are needed until that has ended.
+    signal.signal(signal.SIGINT, lambda *_: None)
     process = subprocess.Popen([python, "-m", "degan", "hosts", *RUN, "--hosts", hosts, "--python", python])
     hours, minutes, seconds = map(int, WALLTIME.split(":"))
     left_s = 3600 * hours + 60 * minutes + seconds - EARLY_S - (time.monotonic() - began_s)
@@ -42,9 +44,6 @@ try:
         process.wait(left_s)
     except subprocess.TimeoutExpired:
         process.send_signal(signal.SIGINT)
-    except KeyboardInterrupt:
-        # The terminal has sent it to the launcher, too.
-        pass
     # The workers save, and their folders are copied.
     process.wait()
 finally:
