@@ -62,7 +62,8 @@ class NearestIndex:
 
         self._cell = max(1, margin)
         coarse = _centre(F.avg_pool2d(centres.view(len(images), -1, *self._size), self._cell).flatten(1))
-        components = torch.linalg.eigh((coarse.T @ coarse).cpu().double()).eigenvectors[:, -_COMPONENTS:].float()
+        eigenvectors = torch.linalg.eigh((coarse.T @ coarse).cpu().double()).eigenvectors
+        components = eigenvectors[:, -_COMPONENTS:].float().to(coarse.device)
         self._centres = centres.to(device)
         # Centred kernels ignore a window's mean.
         cells = (side // self._cell for side in self._size)

@@ -25,6 +25,7 @@ from torch import nn
 
 from degan.models.evaluating import device_of, evaluating
 from degan.models.logits import Logits, shifted
+from degan.utils.device_backend import aligned
 from degan.models.weights import WEIGHTED
 
 # How a custom network takes labels: int64 (batch,) or (batch, 1); one-hot (batch, classes); or one-hot maps
@@ -75,10 +76,9 @@ def run_in_batches(
     network: Callable[..., torch.Tensor], latents: torch.Tensor, labels: torch.Tensor | None, size: int
 ) -> torch.Tensor:
     """Run a generator on at most `size` latents per forward pass; a conditional generator needs the labels."""
-    label_batches = itertools.repeat(None) if labels is None else labels.split(size)
-    return torch.cat(
-        [call_with_labels(network, chunk, y) for chunk, y in zip(latents.split(size), label_batches, strict=False)]
-    )
+    label_batches = itertools.repeat(None) if labels is None else map(aligned, labels.split(size))
+    batches = zip(map(aligned, latents.split(size)), label_batches, strict=False)
+    return torch.cat([call_with_labels(network, chunk, y) for chunk, y in batches])
 
 
 class ClassLatents(nn.Module):

@@ -198,7 +198,7 @@ class AdversarialLearner(MaskedLearner):
         with self._after_trial_step(groups):
             self._clip_weights()
             metrics |= self.gradients(second, batch)[1]
-        return self._gradient_of(whole), metrics
+        return self._gathered_gradient(whole), metrics
 
     @property
     def _is_adversarial(self) -> bool:

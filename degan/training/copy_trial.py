@@ -6,7 +6,7 @@ first step, and for the other after it. Only an optimiser that remembers the wei
 
 from collections.abc import Callable, Sequence
 
-import torch
+from degan.training.layout import DenseView
 
 # Enough for two synchronisations of a Lookahead, and for MADGRAD's momentum to undo most of the shift.
 STEPS = 13
@@ -15,22 +15,22 @@ SHIFT = 1.0
 UNDONE = 0.4
 
 
-def undoes_means(weights: Sequence[torch.Tensor], begin: Callable[[], None], step: Callable[[], None]) -> bool:
+def undoes_means(weights: Sequence[DenseView], begin: Callable[[], None], step: Callable[[], None]) -> bool:
     """Run the trial, and restore the weights.
 
     Args:
-        weights: the shared ones, and then the local ones; flat.
+        weights: the shared ones, and then the local ones.
         begin, step: replace the optimiser by a new one; let it take a step.
     """
-    saved = [one.clone() for one in weights]
+    saved = [one.read().clone() for one in weights]
     ends = []
     for shifted_at in (0, 1):
         begin()
         for number in range(STEPS):
             if number == shifted_at:
-                weights[0].add_(SHIFT)
+                weights[0].write(weights[0].read() + SHIFT)
             step()
-        ends.append(float((weights[0] - saved[0]).mean()))
+        ends.append(float((weights[0].read() - saved[0]).mean()))
         for one, before in zip(weights, saved, strict=True):
-            one.copy_(before)
+            one.write(before)
     return ends[0] - ends[1] > UNDONE * SHIFT

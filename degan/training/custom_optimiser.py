@@ -161,7 +161,7 @@ class CustomOptimiser(Descent):
             self.step()
 
         try:
-            return copy_trial.undoes_means([group.values.data for group in groups], self._begin, step)
+            return copy_trial.undoes_means([group.dense_values for group in groups], self._begin, step)
         finally:
             for group in groups:
                 group.gradient.zero_()

@@ -1,8 +1,8 @@
 """The one place that converts between modules and flat vectors.
 
 `Flat` moves the parameters that a module trains into one tensor, and the module's own tensors become views of it. So
-"all parameters as a vector" costs nothing, an optimiser works on a single tensor, and the exchange sees plain float32
-numpy arrays.
+an optimiser works on a single tensor, and the exchange sees plain float32 numpy arrays. `degan.training.layout` aligns
+the views, and leaves the padding out of those arrays.
 
 The tensors that `keep_local` names form a second vector, `Flat.local`, which no exchange sees.
 
@@ -35,6 +35,7 @@ from degan.errors import UsageError
 from degan.models import spectral
 from degan.models.evaluating import preserve_modes
 from degan.training.host_inputs import Scalar, on_host
+from degan.training.layout import Layout
 from degan.training.transfers import to_device
 
 
@@ -71,12 +72,13 @@ class Group:
         module: its parameters are replaced in place; move the module to its device first.
         parameters: the trainable parameters of this group.
         statistics: the names of the buffers of this group.
-        values, gradient: float32 (parameters,) memory to use, for several modules in one vector; allocated if omitted.
+        values, gradient: float32 (layout.padded_size,) memory to use, for several modules in one vector; allocated if omitted.
 
     Attributes:
-        values: float32 (parameters,), a leaf whose `.grad` collects the module's gradients.
-        gradient: float32 (parameters,), that `.grad`.
-        shapes: the parameters' shapes, in module order.
+        values: float32 (layout.padded_size,), a leaf whose `.grad` collects the module's gradients.
+        gradient: that `.grad`.
+        dense_values, dense_gradient: the same without the padding, float32 (size,).
+        layout: the parameters' places, in module order.
         places: the module slots that hold the parameters; a tied parameter has several, which share one slice.
         spectral_layers: the spectrally normalised weights whose singular vectors are among the statistics.
     """
@@ -89,12 +91,16 @@ class Group:
         values: torch.Tensor | None = None,
         gradient: torch.Tensor | None = None,
     ):
-        self.shapes = [tuple(one.shape) for one in parameters]
-        empty = torch.zeros(0, device=next(module.parameters()).device)
-        initial = torch.cat([empty, *(one.detach().reshape(-1) for one in parameters)])
-        self.values = nn.Parameter(initial if values is None else values.copy_(initial))
-        self.gradient = torch.zeros_like(initial) if gradient is None else gradient.zero_()
+        self.layout = Layout(one.shape for one in parameters)
+        if values is None:
+            values = torch.zeros(self.layout.padded_size, device=next(module.parameters()).device)
+        for view, parameter in zip(self.layout.views(values), parameters, strict=True):
+            view.copy_(parameter.detach())
+        self.values = nn.Parameter(values)
+        self.gradient = torch.zeros_like(values) if gradient is None else gradient.zero_()
         self.values.grad = self.gradient
+        self.dense_values = self.layout.dense(self.values.data)
+        self.dense_gradient = self.layout.dense(self.gradient)
         self.places = list(self._make_slots(module, parameters))
         for slot in self.places:
             slot.connect(slot.parameter)
@@ -105,9 +111,8 @@ class Group:
         self.spectral_layers = [one for one in spectral.layers_of(module) if (one.owner, one.v_key) in held]
 
     def _make_slots(self, module: nn.Module, parameters: list[nn.Parameter]) -> Iterator[_ParameterSlot]:
-        sizes = [one.numel() for one in parameters]
-        parts = zip(parameters, self.values.data.split(sizes), self.gradient.split(sizes), strict=True)
-        views = {one: (values.view(one.shape), gradient.view(one.shape)) for one, values, gradient in parts}
+        pairs = zip(self.layout.views(self.values.data), self.layout.views(self.gradient), strict=True)
+        views = dict(zip(parameters, pairs, strict=True))
         for path, parameter in module.named_parameters(remove_duplicate=False):
             if parameter in views:
                 owner, key = _owner(module, path)
@@ -117,7 +122,7 @@ class Group:
     @functools.cached_property
     def size(self) -> int:
         """Number of trained parameters."""
-        return self.values.numel()
+        return self.layout.size
 
     @property
     def statistics_size(self) -> int:
@@ -389,9 +394,14 @@ class Flat(Group):
                 own[path].data = one.detach().clone()
 
 
-def count_parameters(module: nn.Module, but: Collection[str] = ()) -> int:
-    """Number of trainable parameters, excluding the names in `but`."""
-    return sum(one.numel() for path, one in module.named_parameters() if one.requires_grad and path not in but)
+def layout_of(module: nn.Module, but: Collection[str] = ()) -> Layout:
+    """That of the trainable parameters as vectors, excluding the names in `but`."""
+    return Layout((one.numel(),) for path, one in module.named_parameters() if one.requires_grad and path not in but)
+
+
+def count_parameters(module: nn.Module) -> int:
+    """Number of trainable parameters."""
+    return layout_of(module).size
 
 
 def _owner(module: nn.Module, path: str) -> tuple[nn.Module, str]:

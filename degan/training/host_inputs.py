@@ -22,11 +22,10 @@ import numpy as np
 import torch
 
 from degan.training.transfers import to_device, upload
+from degan.utils.device_backend import ALIGNMENT_BYTES
 
 # A number, or a 0-dimensional tensor on the device.
 Scalar = Any
-# Each input begins at a multiple of this, so that it can be viewed as any type.
-ALIGNMENT_BYTES = 16
 
 
 class HostInputs:

@@ -1,8 +1,8 @@
 """The learner: named networks in training, with one vector of all their parameters and an optimiser for each.
 
 The vector is the concatenation of the networks' parameters, each flattened in module order. All parameters are in one
-tensor and all gradients in another, so an exchange on the CPU copies nothing. The EMA of a network is one more
-network, without an optimiser. `degan.training.names` has the names under which the state is saved and sent.
+tensor and all gradients in another, so an exchange on the CPU copies them only to leave out padding. The EMA of a
+network is one more network, without an optimiser. `degan.training.names` has the names of the state's vectors.
 
 Invariant: `size`, `sizes`, `parameters`, `statistics`, `gradients`, `state` and their inverses are all that a runner
 exchanges, and they leave out the tensors that `keep_local` names. Local tensors have separate optimisers, which step
@@ -13,7 +13,7 @@ import contextlib
 import functools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -27,16 +27,16 @@ from degan.models.evaluating import evaluating
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
 from degan.training.buffers import places_of
-from degan.training.flat import Flat, Group, count_parameters, to_numpy
+from degan.training.flat import Flat, Group, count_parameters, layout_of, to_numpy
 from degan.training.host_inputs import on_host
 from degan.training.keep_local import local_tensors
+from degan.training.layout import DenseView, Layout
 from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
 from degan.training.passes import Passes
 from degan.training.preconditioner import state_size
 from degan.training.protocol import Counters, Place, Section, State, Step, SteppedLearner, Vectors
 from degan.training.random_generators import generators_of, seeded, swap_states
-from degan.training.transfers import copy_into
 from degan.user_code import Custom
 from degan.utils import memory
 from degan.utils.seeds import libraries_seeded, save_global_generators
@@ -62,6 +62,20 @@ class NetworkSection(tuple[int, int]):
         section = super().__new__(cls, (start, stop))
         section.network = network
         return section
+
+
+class _SectionGradient(NamedTuple):
+    """The gradient of a section.
+
+    Attributes:
+        memory: where backward passes write it, and the optimisers read it.
+        dense: what a caller gets and may change. It is that memory, unless the memory has gaps.
+        result: `dense`, on the CPU as an array.
+    """
+
+    memory: DenseView
+    dense: torch.Tensor
+    result: np.ndarray | torch.Tensor
 
 
 class GradientLearner(SteppedLearner):
@@ -106,14 +120,16 @@ class GradientLearner(SteppedLearner):
         self._rates = {name: optimiser.lr_scale * rate for name, rate in rates.items()}
         _check_no_shared_parameters(networks)
         local = local_tensors(keep_local, networks)
-        sizes = [count_parameters(network, but=local[name]) for name, network in networks.items()]
-        self.size = sum(sizes)
+        layouts = [layout_of(network, but=local[name]) for name, network in networks.items()]
+        self._layout = Layout(shape for layout in layouts for shape in layout.shapes)
+        self.size = self._layout.size
         self.local_size = sum(map(count_parameters, networks.values())) - self.size
         if self._is_on_cpu:
             _check_memory(networks, optimiser)
-        self._values, self._gradient = (torch.zeros(self.size, device=device) for _ in range(2))
+        self._values, self._gradient = (torch.zeros(self._layout.padded_size, device=device) for _ in range(2))
         self.passes = Passes([module.to(device) for module in networks.values()], optimiser, device)
-        views = zip(networks.items(), self._values.split(sizes), self._gradient.split(sizes), strict=True)
+        blocks = Layout((layout.padded_size,) for layout in layouts)
+        views = zip(networks.items(), blocks.views(self._values), blocks.views(self._gradient), strict=True)
         self._trained = {
             name: Flat(module, values, gradient, name, local[name]) for (name, module), values, gradient in views
         }
@@ -125,7 +141,7 @@ class GradientLearner(SteppedLearner):
             self._flats[AVERAGE] = Flat(average.to(device), name=AVERAGE, local=self._first.local_names)
         self._optimisers = self._make_optimisers()
         self._ema_steps = self._local_ema_steps = self._open_steps = 0
-        self._views: dict[Section, np.ndarray | torch.Tensor] = {}
+        self._gradients: dict[Section, _SectionGradient] = {}
         self._wrappers: list[Callable[[Any], None]] = []
 
     def adapt_to(self, shard: Shard) -> None:
@@ -148,7 +164,7 @@ class GradientLearner(SteppedLearner):
         optimisers = {}
         for name, group in groups.items():
             rate = self._lr_factor * self._rates[network_of(name)]
-            optimisers[name] = optimiser_of(self._optimiser, group.values, group.shapes, rate)
+            optimisers[name] = optimiser_of(self._optimiser, group.values, group.layout, rate)
             optimisers[name].decay_after = self._optimiser.decay_after
         return optimisers
 
@@ -168,8 +184,8 @@ class GradientLearner(SteppedLearner):
         """Clip a network's gradient to the norm `optimiser.clip`; 0 disables clipping."""
         if self._optimiser.clip:
             norm = torch.linalg.vector_norm(flat.gradient).hypot(torch.linalg.vector_norm(flat.local.gradient))
-            # A zero gradient stays zero, and a non-finite one stays non-finite, for the guard to find.
-            factor = (self._optimiser.clip / norm).clamp(max=1.0)
+            # Zeros stay zero, also the padding. A non-finite gradient stays non-finite, for the guard to find.
+            factor = (self._optimiser.clip / norm).clamp(max=1.0).nan_to_num(1.0)
             flat.gradient.mul_(factor)
             flat.local.gradient.mul_(factor)
 
@@ -276,7 +292,7 @@ class GradientLearner(SteppedLearner):
     @property
     def shapes(self) -> list[tuple[int, ...]]:
         """The shapes of the tensors of the vector, in its order."""
-        return [shape for flat in self._trained.values() for shape in flat.shapes]
+        return [shape for flat in self._trained.values() for shape in flat.layout.shapes]
 
     @property
     def layers(self) -> dict[str, tuple[int, ...]]:
@@ -330,7 +346,7 @@ class GradientLearner(SteppedLearner):
                 a section that uses the previous section's fakes.
 
         Returns:
-            The gradient itself, not a copy; the caller may change it until the next call.
+            The gradient in the learner's own memory; the caller may change it until the next call.
         """
         raise NotImplementedError
 
@@ -348,24 +364,42 @@ class GradientLearner(SteppedLearner):
     def _gradient_and_losses(self, section: Section, losses: Mapping[str, torch.Tensor]) -> Step:
         """The result of `gradients`: an array and floats on a CPU; tensors on a GPU, without synchronising."""
         if not self._is_on_cpu:
-            return self._gradient_of(section), dict(losses)
-        return self._gradient_of(section), {name: loss.item() for name, loss in losses.items()}
+            return self._gathered_gradient(section), dict(losses)
+        return self._gathered_gradient(section), {name: loss.item() for name, loss in losses.items()}
 
-    def _gradient_of(self, section: Section) -> np.ndarray | torch.Tensor:
-        if section not in self._views:
-            gradient = self._gradient[section[0] : section[1]]
-            self._views[section] = to_numpy(gradient) if self._is_on_cpu else gradient
-        return self._views[section]
+    def _gathered_gradient(self, section: Section) -> np.ndarray | torch.Tensor:
+        own = self._gradient_of(section)
+        own.memory.read(out=own.dense)
+        return own.result
 
-    def device_tensors(self) -> tuple[torch.Tensor, torch.Tensor] | None:
-        """The weights and the gradient themselves, float32 (size,) each, if on an accelerator; else None."""
-        return None if self._is_on_cpu else (self._values, self._gradient)
+    def _gradient_of(self, section: Section) -> _SectionGradient:
+        if section not in self._gradients:
+            memory = self._layout.dense(self._gradient, section)
+            dense = self._dense_gradient[section[0] : section[1]] if memory.has_gaps else memory.read()
+            self._gradients[section] = _SectionGradient(memory, dense, to_numpy(dense) if self._is_on_cpu else dense)
+        return self._gradients[section]
+
+    @functools.cached_property
+    def _dense_gradient(self) -> torch.Tensor:
+        return self._gradient.new_zeros(self.size)
+
+    @property
+    def is_on_accelerator(self) -> bool:
+        return not self._is_on_cpu
+
+    def weights(self, section: Section) -> torch.Tensor:
+        return self._layout.dense(self._values, section).read()
+
+    def weight_norm(self) -> float | None:
+        return None if self._is_on_cpu else float(self._values.norm())
 
     def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
         """One step of the optimisers with a gradient of a section, float32 (section's size,)."""
-        # An array from `gradients` is already this memory, even if the caller has changed its values.
-        if gradient is not self._gradient_of(section):
-            copy_into(self._gradient[section[0] : section[1]], torch.as_tensor(gradient))
+        own = self._gradient_of(section)
+        if gradient is not own.result:
+            own.memory.write(torch.as_tensor(gradient))
+        elif own.memory.has_gaps:
+            own.memory.write(own.dense)
         # After an error the step stays open.
         self._open_steps += 1
         for name in self._networks_in(section):
@@ -381,7 +415,7 @@ class GradientLearner(SteppedLearner):
         return self._open_steps > 0
 
     def load_gradient(self, gradient: np.ndarray, scale: float) -> None:
-        copy_into(self._gradient, torch.from_numpy(gradient))
+        self._gradient_of((0, self.size)).memory.write(torch.from_numpy(gradient))
         self._gradient.mul_(scale)
 
     def looking_ahead(self) -> contextlib.AbstractContextManager[None]:
@@ -420,12 +454,12 @@ class GradientLearner(SteppedLearner):
         return [flat.local.gradient for flat in self._trained.values() if flat.local.size and flat.has_gradient]
 
     def parameters(self, section: Section) -> np.ndarray:
-        """The weights of a section, float32 (section's size,); on the CPU the weights themselves, not a copy."""
-        return to_numpy(self._values[section[0] : section[1]])
+        """The weights of a section, float32 (section's size,); on the CPU they may be the weights themselves."""
+        return to_numpy(self.weights(section))
 
-    def load_parameters(self, section: Section, values: np.ndarray) -> None:
+    def load_parameters(self, section: Section, values: np.ndarray | torch.Tensor) -> None:
         """Set the weights of a section, float32 (section's size,)."""
-        copy_into(self._values[section[0] : section[1]], torch.from_numpy(values))
+        self._layout.dense(self._values, section).write(torch.as_tensor(values))
 
     def average(self, section: Section, steps: int = 1) -> None:
         """Update the first network's EMA if the section covers that network; call it after the optimiser step.
@@ -563,7 +597,7 @@ class GradientLearner(SteppedLearner):
             return to_numpy(self._flats[network].statistics())
         if part:
             return to_numpy(self._optimisers[network].read(part))
-        return to_numpy(self._flats[network].values)
+        return to_numpy(self._flats[network].dense_values.read())
 
     def _write(self, name: str, values: torch.Tensor) -> None:
         """The inverse of `_read`."""
@@ -573,7 +607,7 @@ class GradientLearner(SteppedLearner):
         elif part:
             self._optimisers[network].write(part, values)
         else:
-            copy_into(self._flats[network].values.data, values)
+            self._flats[network].dense_values.write(values)
 
     def _counters(self) -> Counters:
         """The step counts of the EMA, the optimisers and BatchNorm."""
@@ -700,7 +734,9 @@ def _check_memory(networks: Mapping[str, nn.Module], optimiser: Optimiser) -> No
     if optimiser.algorithm == "sgd":
         moments = 1 if optimiser.momentum > 0 else 0
     size = sum(map(count_parameters, networks.values()))
-    values = (1 + moments) * size
+    # The gradient has a second copy without its padding.
+    has_gaps = Layout(shape for one in networks.values() for shape in layout_of(one).shapes).padded_size > size
+    values = (1 + has_gaps + moments) * size
     if optimiser.algorithm == "soap":
         trained = [one for network in networks.values() for one in network.parameters() if one.requires_grad]
         # A refresh copies the covariances, which are half of the state.

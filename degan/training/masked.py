@@ -50,16 +50,16 @@ class MaskedLearner(GradientLearner):
 
     @property
     def device_gradient(self) -> torch.Tensor:
-        """The gradient of all networks itself, float32 (size,)."""
-        return self._gradient
+        """The gradient of all networks as `gradients` returns it, float32 (size,)."""
+        return self._gradient_of((0, self.size)).dense
 
     def restore_unless(self, is_usable: torch.Tensor, section: Section, snapshot: torch.Tensor) -> None:
         """As `restore`, if `is_usable`, bool (), is false; also zeroes the gradients. It becomes the mask."""
         self._mask.copy_(is_usable)
         self._load_snapshot(torch.where(is_usable, torch.as_tensor(self.snapshot()), snapshot))
         is_unusable = ~is_usable
-        for gradient in (self._gradient_of(section), *self.local_gradients()):
-            torch.as_tensor(gradient).masked_fill_(is_unusable, 0)
+        for gradient in (self._gradient_of(section).dense, *self.local_gradients()):
+            gradient.masked_fill_(is_unusable, 0)
 
     def apply_masked(self, section: Section, masks_shared: bool = True) -> None:
         """As `apply` with the section's own gradient, if the mask allows it.
@@ -69,7 +69,7 @@ class MaskedLearner(GradientLearner):
         """
         self._masked = self._optimisers_of(section, masks_shared)
         try:
-            self.apply(section, self._gradient_of(section))
+            self.apply(section, self._gradient_of(section).result)
         finally:
             self._masked = ()
 
@@ -136,7 +136,7 @@ class MaskedLearner(GradientLearner):
 
     def step_tensors(self) -> list[torch.Tensor]:
         """The tensors that a step changes, in place."""
-        tensors = [self._gradient, self._mask, *self.passes.tensors]
+        tensors = [self._gradient, self.device_gradient, self._mask, *self.passes.tensors]
         for flat in self._flats.values():
             tensors += [flat.values.data, flat.local.values.data, flat.local.gradient]
             tensors += [buffer.data for buffer in flat.module.buffers() if buffer.is_contiguous()]

@@ -12,12 +12,13 @@ fixed number of steps after their covariances were copied.
 import itertools
 import math
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import torch
 
+from degan.training.layout import Layout
 from degan.training.transfers import to_device, to_host_async
 
 # A longer axis is not rotated: the cost of a step grows with its length, and that of a refresh with the cube.
@@ -51,22 +52,22 @@ class _Stack:
 
     Args:
         indices: the tensors' numbers in the vector.
-        memory: zeros, float32 (tensors * `state_size`,).
+        matrices: yields zeros, float32 (tensors, side, side): the covariances and then the bases of each rotated axis.
 
     Attributes:
         covariances, bases: by axis, (tensors, side, side).
     """
 
-    def __init__(self, indices: list[int], shape: Sequence[int], memory: torch.Tensor):
+    def __init__(self, indices: list[int], shape: Sequence[int], matrices: Iterator[torch.Tensor]):
         self.indices = indices
         self.sides = _sides(shape)
         self.covariances: dict[int, torch.Tensor] = {}
         self.bases: dict[int, torch.Tensor] = {}
-        rotated = {axis: side for axis, side in enumerate(self.sides) if side <= MAX_SIDE}
-        pairs = memory.split([2 * len(indices) * side**2 for side in rotated.values()])
-        for (axis, side), pair in zip(rotated.items(), pairs, strict=True):
-            self.covariances[axis], self.bases[axis] = pair.view(2, -1, side, side)
-            self.bases[axis].diagonal(dim1=1, dim2=2).fill_(1)
+        for axis, side in enumerate(self.sides):
+            if side <= MAX_SIDE:
+                self.covariances[axis] = next(matrices)
+                self.bases[axis] = next(matrices)
+                self.bases[axis].diagonal(dim1=1, dim2=2).fill_(1)
 
     def rotate(self, values: torch.Tensor, accumulates: bool) -> torch.Tensor:
         # Each product moves the first axis to the end, so nothing is copied. It leaves the others' covariances alone.
@@ -135,25 +136,29 @@ class Preconditioners:
     compute it. A CPU rotates each by itself, so that it can leave out those that do not move.
 
     Attributes:
-        memory: the whole state, in an order that depends on the device.
+        memory: the whole state with padding, in an order that depends on the device.
+        size: its number of values without the padding.
         axes: in the order of the vector.
         unrotated: the indices of the axes whose basis is the identity. Asking the device would make it wait.
     """
 
     def __init__(self, shapes: Sequence[Sequence[int]], device: torch.device):
         self._sizes = [math.prod(shape) for shape in shapes]
-        self.memory = torch.zeros(sum(map(state_size, shapes)), device=device)
         groups: dict[object, list[int]] = defaultdict(list)
         for index, shape in enumerate(shapes):
             if state_size(shape):
                 groups[index if device.type == "cpu" else tuple(shape)].append(index)
 
-        self._stacks = []
-        start = 0
-        for indices in groups.values():
-            stop = start + len(indices) * state_size(shapes[indices[0]])
-            self._stacks.append(_Stack(indices, shapes[indices[0]], self.memory[start:stop]))
-            start = stop
+        layout = Layout(
+            (len(indices), side, side)
+            for indices in groups.values()
+            for side in rotated_sides(shapes[indices[0]])
+            for _ in range(2)
+        )
+        self.size = layout.size
+        self.memory = torch.zeros(layout.padded_size, device=device)
+        matrices = iter(layout.views(self.memory))
+        self._stacks = [_Stack(indices, shapes[indices[0]], matrices) for indices in groups.values()]
 
         self._places = list(itertools.starmap(slice, itertools.pairwise([0, *itertools.accumulate(self._sizes)])))
         axes = [
@@ -178,7 +183,7 @@ class Preconditioners:
 
     def read(self) -> torch.Tensor:
         """The state in the order of a checkpoint: the covariance and then the basis of each axis."""
-        return self.memory if self.memory.is_cpu or not self.axes else torch.cat(self._matrices())
+        return torch.cat(self._matrices()) if self.axes else self.memory
 
     def write(self, values: torch.Tensor) -> None:
         """The inverse of `read`."""

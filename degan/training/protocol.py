@@ -171,16 +171,17 @@ class Learner:
         return False
 
     def parameters(self, section: Section) -> np.ndarray:
-        """The weights of a section, float32 (section's size,); on the CPU no copy."""
+        """The weights of a section, float32 (section's size,); on the CPU it may be their own memory."""
         raise NotImplementedError
 
     def load_parameters(self, section: Section, values: np.ndarray) -> None:
         """The inverse of `parameters`."""
         raise NotImplementedError
 
-    def device_tensors(self) -> tuple[torch.Tensor, torch.Tensor] | None:
-        """The weights and the gradient themselves, float32 (size,) each, if on an accelerator; else None."""
-        return None
+    @property
+    def is_on_accelerator(self) -> bool:
+        """Whether it is a `SteppedLearner` whose vectors are on an accelerator."""
+        return False
 
     def remote_weights(self) -> Any:
         """The weights as a `peers.rules.remote.Remote`, if they are not one array or tensor; else None."""
@@ -225,8 +226,7 @@ class Learner:
 
     def weight_norm(self) -> float | None:
         """The norm of the exchanged weights, if the learner has a quicker way than reading all of them."""
-        tensors = self.device_tensors()
-        return None if tensors is None else float(tensors[0].norm())
+        return None
 
     def note_initial(self) -> None:
         """Called when the learner holds the initial weights that it has got from a peer (see `starts_alike`)."""
@@ -305,6 +305,14 @@ class SteppedLearner(Learner):
     def sections(self, updates: str) -> list[Section]:
         """The sections that one local step updates, in order, for `mode.updates` or a constant above."""
         return [(0, self.size)]
+
+    def weights(self, section: Section) -> torch.Tensor:
+        """As `parameters`, on the learner's device."""
+        raise NotImplementedError
+
+    def load_parameters(self, section: Section, values: np.ndarray | torch.Tensor) -> None:
+        """The inverse of `parameters` and of `weights`."""
+        raise NotImplementedError
 
     def gradients(self, section: Section, batch: Batch | None) -> Step:
         """The gradient of a section on a batch, and the losses."""

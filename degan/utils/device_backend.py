@@ -16,6 +16,8 @@ from typing import Any
 import torch
 
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
+# The kernels of CUDA's libraries may assume that a tensor starts at a multiple of this.
+ALIGNMENT_BYTES = 16
 # With "1", `torch.cuda.is_available` asks NVML, which also lists the GPUs that CUDA cannot use.
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 # The results of `cuInit` that mean a host without GPUs: CUDA_ERROR_STUB_LIBRARY and CUDA_ERROR_NO_DEVICE.
@@ -134,6 +136,11 @@ def image_format(device: torch.device) -> torch.memory_format:
 def in_image_format(maps: torch.Tensor) -> torch.Tensor:
     """Images, feature maps or kernels, in the `image_format` of their device."""
     return maps.contiguous(memory_format=image_format(maps.device))
+
+
+def aligned(values: torch.Tensor) -> torch.Tensor:
+    """A slice of a batch as a network may expect it: copied, unless it starts at a multiple of `ALIGNMENT_BYTES`."""
+    return values.clone() if values.storage_offset() * values.element_size() % ALIGNMENT_BYTES else values
 
 
 def current_index() -> int:

@@ -5,6 +5,7 @@ those of a real run on any link, and `benchmarks.more_workers.gan_speed.timeline
 With `mode.local_time_s`, the caller says how many batches each worker finishes in a pass.
 """
 
+import contextlib
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -20,7 +21,6 @@ from degan.data.sharding import split
 from degan.features.arena.world.wire import decode_entries
 from degan.settings import Experiment
 from degan.training import build
-from degan.training.device_vector import DeviceVector
 from degan.training.loader import Loader
 from degan.training.random_generators import CPU
 from peers.exchange.exchange import make_rule
@@ -50,12 +50,10 @@ class Worker:
         self._sends_gradients = settings.mode.traits.exchanges_gradients and not self._is_alone
 
         self._layout = layout_of(settings, self.learner)
-        self._values: Any = self.learner.parameters((0, self.learner.size))
+        self._gradient = np.zeros(0, np.float32)
         options = options_of(settings, self._layout)
-        self._rule = make_rule(options, number, self._layout, self._values.copy(), BufferPool())
+        self._rule = make_rule(options, number, self._layout, self.learner.parameters((0, self.learner.size)).copy(), BufferPool())
         self._rule.begin(0)
-        if on_device := self.learner.device_tensors():
-            self._values = DeviceVector(on_device[0])
         self._training.pending = self._rule.pending
 
     def compute(self, step: int, rate_share: float, batches: int = 1, due: Sequence[Entries] = ()) -> Entries:
@@ -64,7 +62,7 @@ class Worker:
         self._training.steps = batches
         self._training.begin(self._shard.next_batch)
         if self._sends_gradients:
-            self._values = self._training.gradient()
+            self._gradient = self._training.gradient()
         else:
             self._training.train()
         if self._is_alone:
@@ -73,8 +71,13 @@ class Worker:
         if self._is_by_clock:
             self._rule.end_pass(step, batches)
             self._collect(step, due)
-        part = self._rule.offer(step, self._layout.schedule.slice(step), self._values)
-        return [(header, bytes(payload)) for header, payload in self._rule.encode(part, {})]
+        with self._exchanged() as values:
+            part = self._rule.offer(step, self._layout.schedule.slice(step), values)
+            return [(header, bytes(payload)) for header, payload in self._rule.encode(part, {})]
+
+    def _exchanged(self) -> contextlib.AbstractContextManager[Any]:
+        """A context with the vector that the rule reads and changes."""
+        return contextlib.nullcontext(self._gradient) if self._sends_gradients else self._training.weights_in_place()
 
     def apply(self, step: int, due: Sequence[Entries]) -> None:
         """The second half of a step. `due` has each worker's part of `slack` steps ago; it is empty at first."""
@@ -82,13 +85,14 @@ class Worker:
             self._collect(step, due)
         if self._sends_gradients:
             self._training.has_usable_gradient = False
-            self._training.apply(self._values)
+            self._training.apply(self._gradient)
         self._training.end()
 
     def _collect(self, step: int, due: Sequence[Entries]) -> None:
         others = [(sender, entries) for sender, entries in enumerate(due) if sender != self.number]
         messages = [decode_entries(self._layout, entries, sender, "0")[0][0] for sender, entries in others]
-        self._rule.collect(self._rule.through(step, False), self._values, messages, len(messages))
+        with self._exchanged() as values:
+            self._rule.collect(self._rule.through(step, False), values, messages, len(messages))
 
     def timed(self, half: Callable[..., Any], *arguments: object) -> Any:
         began_s = time.process_time()

@@ -35,7 +35,7 @@ class Rivals:
     def renew(self, seed: int) -> None:
         """Give both networks of the pair new initial weights, drawn from a seed."""
         for name, fresh in self._build_networks(seed).items():
-            self._pair.load({name: to_numpy(fresh.values), f"{name}.{BUFFERS}": to_numpy(fresh.statistics())}, {})
+            self._pair.load({name: to_numpy(fresh.dense_values.read()), f"{name}.{BUFFERS}": to_numpy(fresh.statistics())}, {})
 
     def duel(self, network: str, real: Batch, rival: Vectors | None, loss: str | None) -> tuple[np.ndarray, float]:
         """Compute one network's gradient (for `apply`) and loss against an opponent.
@@ -56,7 +56,7 @@ class Rivals:
             with torch.no_grad():
                 fake = self._load_network(GENERATOR, rival)(latents)
             value = pair.backward_discriminator(Samples(reals, Side(fake)), loss)
-        return to_numpy(self._own[network].gradient), float(value)
+        return to_numpy(self._own[network].dense_gradient.read()), float(value)
 
     @torch.no_grad()
     def loss_of(
@@ -132,7 +132,7 @@ class Rivals:
             return self._own[network]
         flat = self._rivals[network]
         flat.copy_others(self._own[network])
-        flat.values.data.copy_(torch.from_numpy(vectors[network]))
+        flat.dense_values.write(torch.from_numpy(vectors[network]))
         flat.load_statistics(torch.from_numpy(vectors[f"{network}.{BUFFERS}"]))
         return flat
 

@@ -49,7 +49,7 @@ class SplitStep:
         pair = self._pair
         self._real = Side(real.samples.to(pair.device), pair.labels_of(real))
         loss = pair.backward_discriminator(self._with_real(fake, labels))
-        return to_numpy(pair.discriminator.gradient), float(loss)
+        return to_numpy(pair.discriminator.dense_gradient.read()), float(loss)
 
     def _with_real(self, fake: np.ndarray, labels: np.ndarray | None) -> Samples:
         return Samples(self._real, Side(torch.from_numpy(fake).to(self._pair.device), self._on_device(labels)))
@@ -73,4 +73,4 @@ class SplitStep:
         ).sum()
         pair.passes.backward(GENERATOR, total, pair.generator.gradients)
         pair.clip(pair.generator)
-        return to_numpy(pair.generator.gradient)
+        return to_numpy(pair.generator.dense_gradient.read())

@@ -184,7 +184,7 @@ class Training:
         return np.concatenate([weights, statistics], out=self.writes.spare(weights.size + statistics.size))
 
     def _pieces(self) -> list[np.ndarray]:
-        """The values of `model`; the weights are a view."""
+        """The values of `model`; the weights may be a view."""
         if self.vectors is not None:
             return [self.learner.view(name) for name in self.vectors]
         return [self.learner.parameters(self._full_section), self.learner.statistics()]
@@ -212,8 +212,10 @@ class Training:
     @contextlib.contextmanager
     def weights_in_place(self) -> Iterator[np.ndarray | Remote]:
         """The parameters, for the caller to change within this context."""
-        if (on_device := self.learner.device_tensors()) is not None:
-            yield DeviceVector(on_device[0])
+        if self.learner.is_on_accelerator:
+            on_device = stepped(self.learner).weights(self._full_section)
+            yield DeviceVector(on_device)
+            stepped(self.learner).load_parameters(self._full_section, on_device)
         elif (remote := self.learner.remote_weights()) is not None:
             yield remote
         else:
@@ -224,8 +226,7 @@ class Training:
     def to_device(self, values: np.ndarray) -> Any:
         """As `Algorithm.to_device`. Raises ValueError: this is not a vector."""
         check_vector(values)
-        on_device = self.learner.device_tensors()
-        return values.copy() if on_device is None else vector_to_device(values, on_device[0].device)
+        return vector_to_device(values, self.learner.device) if self.learner.is_on_accelerator else values.copy()
 
     def to_host(self, values: Any) -> np.ndarray:
         """As `Algorithm.to_host`."""
@@ -394,9 +395,7 @@ class Training:
 
     def _correct_on_device(self, correct: Callable[..., Any], gradient: torch.Tensor, section: Section) -> torch.Tensor:
         """Apply `correct`. Raises ValueError: the result differs from the gradient in type, shape or device."""
-        on_device = self.learner.device_tensors()
-        assert on_device is not None, "the gradient is on an accelerator"
-        weights = on_device[0][slice(*section)]
+        weights = stepped(self.learner).weights(section)
         if self.copies:
             gradient, weights = gradient.clone(), weights.clone()
         corrected = correct(gradient, weights, slice(*section))
@@ -460,7 +459,7 @@ class Training:
     @property
     def can_step_on_device(self) -> bool:
         """Whether there is an accelerator, and this step has data."""
-        return self.learner.device_tensors() is not None and self._next_batch is not None
+        return self.learner.is_on_accelerator and self._next_batch is not None
 
     @contextlib.contextmanager
     def step_on_device(self) -> Iterator[Remote]:

@@ -80,7 +80,7 @@ def generator_settings(settings: Experiment) -> Dcgan | Mlp:
 def _load_frozen(network: nn.Module, bundle: Bundle, name: str) -> nn.Module:
     """Load a bundle's weights into a network, freeze it, and set it to evaluation mode."""
     flat = Flat(network)
-    flat.values.data.copy_(torch.from_numpy(bundle.vectors[name]))
+    flat.dense_values.write(torch.from_numpy(bundle.vectors[name]))
     flat.load_statistics(torch.from_numpy(bundle.vectors[f"{name}.{BUFFERS}"]))
     flat.freeze(True)
     return network.eval()

@@ -258,7 +258,7 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
 
     def _is_inspection_due(self, step: int) -> bool:
         """An accelerator must wait for the weights' norm, so between single steps it computes that only at times."""
-        is_cheap = self._options.outer is not None or self._learner.device_tensors() is None
+        is_cheap = self._options.outer is not None or not self._learner.is_on_accelerator
         if is_cheap and not self._learner.has_quick_passes:
             return True
         if step % INSPECT_EVERY == 0:
