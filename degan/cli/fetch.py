@@ -14,7 +14,7 @@ def main(argv: list[str]) -> int:
         "names",
         nargs="*",
         metavar="NAME",
-        help="model names on huggingface.co; default: those of pretrained, projected and dinov2",
+        help="model names on huggingface.co; default: all that degan itself uses",
     )
     names = parser.parse_args(argv).names
     for name in names:

@@ -7,9 +7,7 @@ CVPR 2018), but have no learned weights. DINOv2 must never be used here, because
 import torch
 import torch.nn.functional as F
 
-from degan.models import fast_ops, pretrained
-from degan.models.backbone import Backbone
-from degan.training.random_generators import CPU
+from degan.models.features.resnet import FrozenResnet
 
 STAGES = 2
 FEATURE_WEIGHT = 0.1
@@ -27,28 +25,18 @@ class Distance:
         WeightsError: the weights are neither cached nor downloadable.
     """
 
-    def __init__(self, weights: str | None = None, device: torch.device = CPU) -> None:
-        self._backbone: Backbone | None = None
-        if weights is not None:
-            backbone = Backbone()
-            backbone.stages = backbone.stages[:STAGES]
-            backbone.read(weights)
-            self._backbone = backbone.requires_grad_(False).to(device)
+    def __init__(self, weights: str | None = None) -> None:
+        self._network = None if weights is None else FrozenResnet(weights, 1 + STAGES)
+        if self._network is not None:
+            self._network.load()
 
     def features(self, images: torch.Tensor) -> list[torch.Tensor]:
         """The tensors that `between` compares; the first is the images."""
-        if self._backbone is None:
+        if self._network is None:
             return [images]
 
-        shrunk = F.avg_pool2d(images, max(1, max(images.shape[2:]) // MAX_FEATURE_SIDE))
-        even = F.pad(pretrained.normalise(shrunk), (0, shrunk.shape[3] % 2, 0, shrunk.shape[2] % 2))
-        stem = self._backbone.conv1
-        maps = F.max_pool2d(fast_ops.convolve_images(even, stem.weight, stem.bias, 3), 3, 2, 1).relu()
-        features = [images]
-        for stage in self._backbone.stages:
-            maps = stage(maps)
-            features.append(maps * (maps.square().mean(dim=1, keepdim=True) + 1e-6).rsqrt())
-        return features
+        _, *stages = self._network(F.avg_pool2d(images, max(1, max(images.shape[2:]) // MAX_FEATURE_SIDE)))
+        return [images, *(maps * (maps.square().mean(dim=1, keepdim=True) + 1e-6).rsqrt() for maps in stages)]
 
     def between(self, images: torch.Tensor, targets: list[torch.Tensor]) -> torch.Tensor:
         """The loss of each image, (batch,), given the `features` of the targets."""

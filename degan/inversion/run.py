@@ -82,7 +82,7 @@ def project(request: Request, options: ProjectOptions, note: Note, label_option:
 
     with seeded(options.seed, sampler.device):
         generator = Differentiable(saved, sampler.device)
-        distance = _distance(saved, sampler.device, options.pixels_only, note)
+        distance = _distance(saved, options.pixels_only, note)
     search = Search(generator, distance, int(options.iterations), int(options.seed))
     rows: list[dict[str, np.ndarray]] = []
     pairs: list[np.ndarray] = []
@@ -122,11 +122,11 @@ def _outputs(request: Request) -> list[Path]:
     return [request.out, output.pairs_path(request.out)]
 
 
-def _distance(saved: Saved, device: torch.device, pixels_only: bool, note: Note) -> Distance:
+def _distance(saved: Saved, pixels_only: bool, note: Note) -> Distance:
     model = saved.settings.model
     if not pixels_only and saved.sample_shape[0] in (1, 3):
         try:
-            return Distance(model.features if isinstance(model, Projected) else RESNET, device)
+            return Distance(model.features if isinstance(model, Projected) else RESNET)
         except (WeightsError, CacheError) as error:
             note(f"only the pixels are compared, because {error}")
     return Distance()

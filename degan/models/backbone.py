@@ -34,7 +34,7 @@ class FoldedBlock(nn.Module):
         self.downsample = nn.Identity() if before == after else nn.Conv2d(before, after, 1, stride)
 
     def forward(self, maps: torch.Tensor) -> torch.Tensor:
-        return F.relu(self.conv2(F.relu(self.conv1(maps))) + self.downsample(maps))
+        return torch.relu_(self.conv2(torch.relu_(self.conv1(maps))) + self.downsample(maps))
 
 
 class Backbone(nn.Module):
@@ -60,9 +60,12 @@ class Backbone(nn.Module):
     def read(self, name: str) -> str:
         """Load the named weights from the hub, and return the SHA-256 of their file. Raises WeightsError."""
         tensors, digest = pretrained.load(name)
-        error = WeightsError(
-            f"classifier.features: {name} is not a ResNet-18 with torchvision's parameter names; choose one"
-        )
+        self.load_folded(tensors, f"classifier.features: {name}")
+        return digest
+
+    def load_folded(self, tensors: dict[str, torch.Tensor], source: str) -> None:
+        """Load the tensors of a ResNet-18 with BatchNorm. Raises WeightsError, which names their `source`."""
+        error = WeightsError(f"{source} is not a ResNet-18 with torchvision's parameter names; choose one")
         if "layer1.2.conv1.weight" in tensors:
             raise error
 
@@ -75,7 +78,6 @@ class Backbone(nn.Module):
                 if weight.shape != layer.weight.shape:
                     raise error
                 layer.load_state_dict({"weight": weight, "bias": bias})
-        return digest
 
 
 def _fold_batch_norm(tensors: dict[str, torch.Tensor], path: str) -> tuple[torch.Tensor, torch.Tensor]:

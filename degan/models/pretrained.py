@@ -14,7 +14,15 @@ import torch
 
 from degan.errors import WeightsError
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.models import DINOV2, RESNET, Pretrained, PrivateClassifier, PrivateGenerator, Projected
+from degan.settings.schema.models import (
+    DINOV2,
+    EFFICIENTNET,
+    RESNET,
+    Pretrained,
+    PrivateClassifier,
+    PrivateGenerator,
+    Projected,
+)
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import locked
 from degan.utils.paths import cache_folder
@@ -26,10 +34,12 @@ log = logging.getLogger(__name__)
 REVISIONS = {
     RESNET: "491b427b45c94c7fb0e78b5474cc919aff584bbf",
     DINOV2: "ed25f3a31f01632728cabb09d1542f84ab7b0056",
+    EFFICIENTNET: "29046ba6cc39eacfd5c7e6ffc1ae6188cfaa7609",
 }
 DIGESTS = {
     RESNET: "80c49dee3da4822c009c5a7fe591e9223c5a2cfcf95a4067ca4dfb5a7b89c612",
     DINOV2: "ae1e99fcefd534ed978cdeb8326f08030c96e28b7a81ffcbc98a857c84d14be1",
+    EFFICIENTNET: "96c33bc4ce15e6f834b0f7da41d4bae33547fff1e88e0ba1e812a148693d5dd4",
 }
 FOLDER, FILE = "weights", "model.safetensors"
 LOCK_TIMEOUT_S = 1800.0
@@ -42,6 +52,8 @@ def required_weights(settings: Experiment) -> list[str]:
     names = (
         [network.features] if isinstance(network, Projected | Pretrained | PrivateClassifier | PrivateGenerator) else []
     )
+    if settings.regularisation.frechet:
+        names.append(EFFICIENTNET)
     return [*names, DINOV2] if settings.run.dinov2_metrics else names
 
 

@@ -7,6 +7,7 @@ from degan.settings.schema.experiment import Experiment
 FORK_SETTINGS = (
     "name",
     *(f"regularisation.{name}" for name in ("r1_gamma", "r1_every", "gradient_penalty", "augment", "augment_target")),
+    "regularisation.frechet",
     *(f"run.{name}" for name in ("steps", "minutes", "epochs", "target", "patience", "keep_checkpoints", "keep_best")),
     *(f"run.{name}_every" for name in ("evaluate", "snapshot", "checkpoint")),
     *(f"mode.{name}" for name in ("outer_lr", "lookahead_scale", "local_steps", "local_time_s")),

@@ -18,9 +18,10 @@ from degan.models.logits import Logits
 from degan.settings.schema.experiment import Experiment
 from degan.training import device_memory, keep_local, losses
 from degan.training.accumulation import Batches, StepMetrics, mean_gradient
+from degan.training.component import Component
 from degan.training.flat import Flat, Group
 from degan.training.gan_losses import OWN, GanBatch, GanLosses, Side, losses_of
-from degan.training.host_inputs import on_host
+from degan.training.host_inputs import after_step, on_host
 from degan.training.learner import NetworkSection
 from degan.training.masked import MaskedLearner
 from degan.training.names import BATCHES, DISCRIMINATOR, GENERATOR, LOCAL
@@ -62,6 +63,7 @@ class AdversarialLearner(MaskedLearner):
 
     # The name of `Samples.reconstruction` among the losses of a step.
     _reconstruction_name = "r_loss"
+    _components: Sequence[Component] = ()
 
     def __init__(
         self,
@@ -105,8 +107,8 @@ class AdversarialLearner(MaskedLearner):
     def local_state(self) -> tuple[State, Counters]:
         moments, counters = super().local_state()
         regularisation = self.settings.regularisation
-        is_read = regularisation.warm_start or regularisation.reconstruction_fades_after or self.settings.loss == OWN
-        if is_read:
+        follows_batches = regularisation.warm_start or regularisation.reconstruction_fades_after
+        if follows_batches or regularisation.frechet or self.settings.loss == OWN:
             counters = counters | {BATCHES: self._batches}
         return moments, counters
 
@@ -182,6 +184,8 @@ class AdversarialLearner(MaskedLearner):
             self.clip(self._trained[name])
         if self._generator_name in networks:
             on_host(self._count_batch)
+            for component in self._components:
+                after_step(lambda: self._batches, component.after_step)
         return self._gradient_and_losses(section, metrics)
 
     def _count_batch(self) -> None:

@@ -25,7 +25,9 @@ from collections.abc import Sequence
 import torch
 
 from degan.models.logits import Logits, scales_of
+from degan.training.component import Component
 from degan.training.host_inputs import from_host
+from degan.training.names import AUGMENT_PROBABILITY
 
 # The longest move, as a share of the side.
 MAX_TRANSLATION, MAX_SHIFT = 1 / 8, 1 / 16
@@ -33,7 +35,7 @@ MAX_TRANSLATION, MAX_SHIFT = 1 / 8, 1 / 16
 ADAPTATION_RATE = 0.01
 
 
-class AdaptiveAugmentation:
+class AdaptiveAugmentation(Component):
     """Augments each image with a probability that keeps the discriminator's lead at a target.
 
     Attributes:
@@ -44,6 +46,10 @@ class AdaptiveAugmentation:
         self._policies = policies
         self._target = target
         self.probability = torch.zeros((), device=device)
+
+    @property
+    def tensors(self) -> dict[str, torch.Tensor]:
+        return {AUGMENT_PROBABILITY: self.probability}
 
     def __call__(self, images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
         """On a CPU, returns `images` itself if none of them is augmented."""

@@ -59,11 +59,18 @@ class TwoStagePair(GanPair):
     def _is_adversarial(self) -> bool:
         return self._stages.judges_crops or super()._is_adversarial
 
-    def _generate(self, real: torch.Tensor, latents: torch.Tensor, labels: torch.Tensor | None) -> Compared:
-        factor = real.shape[2] // FIRST_STAGE_SIDE
-        if not self._stages.judges_crops:
-            return self._compared(F.avg_pool2d(real, factor), self._first_stage(latents, labels))
+    @property
+    def _has_whole_images(self) -> bool:
+        return not self._stages.judges_crops
 
+    def as_compared(self, real: torch.Tensor) -> torch.Tensor:
+        return F.avg_pool2d(real, real.shape[2] // FIRST_STAGE_SIDE)
+
+    def _generate(self, real: torch.Tensor, latents: torch.Tensor, labels: torch.Tensor | None) -> Compared:
+        if not self._stages.judges_crops:
+            return self._compared(self.as_compared(real), self._first_stage(latents, labels))
+
+        factor = real.shape[2] // FIRST_STAGE_SIDE
         with torch.no_grad():
             small = self._first_stage(latents, labels)
         side = self._stages.crop_side // factor

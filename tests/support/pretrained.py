@@ -2,10 +2,12 @@
 
 import pytest
 import safetensors.torch
+import torch
 import torchvision
 
 from degan.errors import WeightsError
 from degan.models import pretrained
+from degan.models.features.efficientnet import FrozenEfficientnet
 from degan.training.random_generators import seeded
 
 RANDOM = "tests/resnet"
@@ -22,6 +24,27 @@ def random_resnet(cache, seed=1, below="layer3"):
     (cache / "weights").mkdir(parents=True, exist_ok=True)
     safetensors.torch.save_file(tensors, cache / "weights/tests--resnet.safetensors")
     return network
+
+
+class SmallEfficientnet(FrozenEfficientnet):
+    """Two random convolutions in place of the Frechet loss's network."""
+
+    channels = 3, 5
+    strides = 8, 16
+
+    def __init__(self):
+        super().__init__()
+        with seeded(0):
+            layers = torch.nn.ModuleList([torch.nn.Conv2d(3, 3, 8, 8), torch.nn.Conv2d(3, 5, 2, 2)])
+        self._loaded = layers.requires_grad_(False), "small"
+
+    def _maps(self, layers, images):
+        first = layers[0](images)
+        return [first, layers[1](first).tanh()]
+
+
+def small_efficientnet(monkeypatch):
+    monkeypatch.setattr("degan.training.frechet_loss.FrozenEfficientnet", SmallEfficientnet)
 
 
 def need(*names):

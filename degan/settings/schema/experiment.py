@@ -87,6 +87,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
     """Gives a GAN [tuned settings](recipes.md) for this kind of images. A value that you give always wins."""
     recipe_exchange: Private[Exchange] = "gradient_parts"
     """With a `recipe`, [what several workers send](recipes.md#exchanges) in `partial_exchange`."""
+    recipe_frechet: Private[bool] = False
+    """With `recipe: photos`, adds [the Frechet loss](gans.md#the-frechet-loss) if the mode and the loss allow it."""
     recipe_minutes: Private[Rate | None] = None
     """With a `recipe`, [the length](recipes.md#the-length) of a run without `run.steps`, `run.minutes` or
     `run.epochs`."""
@@ -255,6 +257,17 @@ class Experiment(Settings, frozen=True, kw_only=True):
         return isinstance(self.classifier, Pretrained) and not self.classifier.fine_tune
 
     @property
+    def why_no_frechet(self) -> str:
+        """Why the generator cannot have the Frechet loss; "" if it can."""
+        if self.classifier is not None or self.has_epsilon or self.data.name in POINT_DATASETS:
+            return "applies only to a GAN of images"
+        if self.mode.traits.uses_peer_discriminators:
+            return f"in mode {self.mode.__struct_config__.tag} the generator learns only from discriminators"
+        if self.loss == "own":
+            return "it would change the gradients that your losses may take at gan.fake"
+        return ""
+
+    @property
     def why_no_sums(self) -> str:
         """Why the workers cannot compute a sum over all sites before training; "" if they can, or train alone."""
         if isinstance(self.mode, AtTheEnd):
@@ -418,6 +431,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def _check_recipe(self) -> None:
         values = {
             "recipe_exchange": self.recipe_exchange != "gradient_parts",
+            "recipe_frechet": self.recipe_frechet,
             "recipe_minutes": self.recipe_minutes,
             "recipe_steps": self.recipe_steps,
         }
@@ -614,6 +628,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def _check_learner(self) -> None:
         """Refuse settings that the learner has no use for."""
         self._check_discriminator_steps()
+        if self.regularisation.frechet and self.why_no_frechet:
+            raise SettingsError(f"regularisation.frechet: {self.why_no_frechet}; set it to 0")
         if self.is_paired:
             self._check_paired()
         if self.classifier is None:

@@ -9,6 +9,7 @@ from degan.settings.schema.base import AgreedIfSet, Fraction, Natural, Positive,
 
 HUB_NAME = r"^[A-Za-z0-9][\w.-]{0,95}/[A-Za-z0-9][\w.-]{0,95}\Z"
 RESNET = "timm/resnet18.a1_in1k"
+EFFICIENTNET = "timm/efficientnet_lite0.ra_in1k"
 DINOV2 = "facebook/dinov2-small"
 
 Latent = Width
@@ -323,7 +324,7 @@ class Optimiser(Settings, frozen=True):
 
 
 class Regularisation(Settings, frozen=True):
-    """Penalties and bounds for the discriminator, augmentation, and the generator's reconstruction loss."""
+    """Penalties and bounds for the discriminator, augmentation, and the generator's further losses."""
 
     r1_gamma: Weight = 0.0
     """Weight of the R1 penalty at the real samples. 0 switches it off."""
@@ -347,6 +348,9 @@ class Regularisation(Settings, frozen=True):
     recipe](gans.md#the-projected-gan)."""
     reconstruction_fades_after: AgreedIfSet[Natural] = 0
     """After so many batches of a worker, that weight falls with 1 / batches. 0: it stays."""
+    frechet: AgreedIfSet[Weight] = 0.0
+    """The strength of the generator's [Frechet loss](gans.md#the-frechet-loss): the norm of its gradient at the
+    images, as a multiple of the adversarial one's. 0: off."""
     warm_start: AgreedIfSet[Natural] = 0
     """This many initial batches per worker train the generator by reconstruction alone, at a third of the cost.
     `init_from` skips them, unless you set this beside a `recipe`."""

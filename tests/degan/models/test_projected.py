@@ -20,7 +20,8 @@ from degan.cli.fetch import main as fetch
 from degan.data.base import Batch
 from degan.errors import WeightsError
 from degan.models import fast_ops, pretrained, projected, spectral
-from degan.models.projection import MAPS, STAGES, Projection
+from degan.models.features.resnet import CHANNELS
+from degan.models.projection import MAPS, Projection
 from degan.settings.schema.models import OwnModel
 from degan.training.adversarial import Samples
 from degan.training.build import build
@@ -246,7 +247,7 @@ def test_the_features_are_those_of_torchvisions_resnet(weights, scales):
     torch.manual_seed(1)
     projection = Projection(RANDOM, 64, scales)
     torch.manual_seed(1)
-    mixing = [torch.randn(MAPS, maps, 1, 1) / maps**0.5 for maps in STAGES[:scales]]
+    mixing = [torch.randn(MAPS, maps, 1, 1) / maps**0.5 for maps in CHANNELS[:scales]]
     normed = (images - torch.tensor(pretrained.MEAN)[:, None, None]) / torch.tensor(pretrained.STD)[:, None, None]
     expected = F.conv2d(torch.nn.Sequential(*list(network.children())[: 3 + scales])(normed), mixing[-1])
     torch.testing.assert_close(projection.maps(projection(2 * images - 1))[-1], expected, atol=1e-3, rtol=1e-3)

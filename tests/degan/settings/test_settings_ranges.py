@@ -177,6 +177,7 @@ TABLE = {
     "model[projected].pixel_head": whole(0, 0, 100),
     "regularisation.warm_start": whole(0, 0),
     "regularisation.reconstruction_fades_after": whole(0, 0),
+    "regularisation.frechet": real(0.0, *WEIGHT),
     "regularisation.augment_target": real(0.0, *FRACTION),
     "model[projected].class_gain_fades_after": whole(0, 0),
     "optimiser.decay_after": whole(0, 0),

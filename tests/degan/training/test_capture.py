@@ -15,13 +15,13 @@ from degan.data.base import Batch, ImageSource
 from degan.data.shard import Shard
 from degan.models.projected import ProjectedDiscriminator
 from degan.settings import dotted
-from degan.training import build, capture, gan_pair
+from degan.training import build, capture, frechet_loss, gan_pair
 from degan.training.loader import Loader
 from degan.utils import device_backend
 from peers.types import Slice
 from tests.golden import cases, runs
 from tests.support.devices import REAL, assert_same, counted, on_device
-from tests.support.pretrained import RANDOM, random_resnet
+from tests.support.pretrained import RANDOM, random_resnet, small_efficientnet
 
 pytestmark = pytest.mark.slow
 
@@ -50,6 +50,8 @@ class Trainer:
     def __init__(self, values, device, weights=None):
         if weights:
             pytest.MonkeyPatch().setenv("DEGAN_CACHE", str(weights))
+        small_efficientnet(pytest.MonkeyPatch())
+        pytest.MonkeyPatch().setattr(frechet_loss, "RENEW_EVERY", 3)
         # A real GPU then repeats its results too.
         torch.use_deterministic_algorithms(bool(REAL))
         blocks = {"name": "a", "data": {"name": "digits", "batch_size": 2, "flip": True}}
@@ -127,12 +129,13 @@ OPTIONS = {
     "penalties": SMALL | {"loss": "wasserstein_gp", "regularisation.r1_gamma": 1, "optimiser.clip": 0.1},
     "accumulation": SMALL | {"optimiser.accumulate": 2, "optimiser.weight_decay": 0.1},
     "augmentation": SMALL | {"regularisation.augment": ["color", "translation", "cutout"]},
+    "frechet": SMALL | {"regularisation.frechet": 2, "regularisation.warm_start": 0, "conditional": True},
     "float16": SMALL | {"optimiser.mixed_precision": "float16"},
 }
 OPTIONS["augmentation"]["regularisation.augment_target"] = 0.001
 
 
-IN_CI = ("photos with classes", "local discriminator", "accumulation", "float16")
+IN_CI = ("photos with classes", "local discriminator", "accumulation", "frechet", "float16")
 
 
 @pytest.mark.costly

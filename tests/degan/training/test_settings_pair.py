@@ -321,6 +321,8 @@ ELSEWHERE |= {"optimiser.weight_decay", "optimiser.momentum", "optimiser.lr_scal
 # In tests/degan/training/test_by_step.py.
 ELSEWHERE |= {"optimiser.decay_after", "optimiser.ema_ramp", "model[projected].class_gain_fades_after"}
 ELSEWHERE |= {"regularisation.reconstruction_fades_after", "regularisation.augment_target"}
+# In tests/degan/training/test_frechet.py.
+ELSEWHERE |= {"regularisation.frechet"}
 # In tests/degan/training/test_soap.py.
 ELSEWHERE |= {"optimiser.refresh_delay", "optimiser.refresh_every"}
 

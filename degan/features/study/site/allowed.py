@@ -15,6 +15,7 @@ from msgspec import inspect
 
 from degan.settings import Experiment
 from degan.settings.loading import PRIVATE
+from degan.settings.schema.models import EFFICIENTNET
 
 # The private settings that an experiment may choose. The policy checks those that change what a site sends.
 ALLOWED_PRIVATE = frozenset(
@@ -90,6 +91,8 @@ def text_for_code(experiment: Experiment) -> dict[str, Any]:
 def pretrained_weights(experiment: Experiment) -> set[str]:
     """The settings' values that make a worker load pretrained weights."""
     named = {one.value for one in settings_in(experiment) if one.key in PRETRAINED_KEYS}
+    if experiment.regularisation.frechet:
+        named.add(EFFICIENTNET)
     return named | ({"dinov2"} if experiment.run.dinov2_metrics else set())
 
 
