@@ -118,6 +118,18 @@ class Evaluator:
         self.utility = UtilityEvaluator(read, settings, "" if train is None else train.data_digest, valid, self._device)
         self._floors: dict[str, Metric] = {}
         self.nearest: torch.Tensor | None = None
+        self._background: feature_classifier.BackgroundTraining | None = None
+
+    def prepare_in_background(self) -> None:
+        """Let the CPU train the classifier while an accelerator trains the GAN; later calls do nothing."""
+        # A custom dataset may share files and random generators with the training.
+        is_possible = self._device.type != "cpu" and self._settings.data.name != "own"
+        if is_possible and self._background is None and self._train is not None:
+            self._background = feature_classifier.BackgroundTraining(self._train)
+
+    def close(self) -> None:
+        if self._background is not None:
+            self._background.cancel()
 
     def _check_images(self, train: Source) -> None:
         if self._dinov2 and (not train.is_image or train.sample_shape[0] not in (1, 3)):
@@ -305,7 +317,8 @@ class Evaluator:
         _ = self.classes, self.sample_shape, self.copy_check
         self._train = None
         del self._test
-        self._classifier = feature_classifier.load_or_train(train).to(self._device)
+        classifier = feature_classifier.load_or_train(train) if self._background is None else self._background.result()
+        self._classifier = classifier.to(self._device)
         if self._dinov2:
             self._prepare_dinov2(train, test)
         chosen = _shuffled(train)[: min(self.count, len(train) // 2) if self._compares_halves else self.count]

@@ -16,6 +16,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import CancelledError, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -29,7 +30,7 @@ from torch.nn import functional as F
 from degan.data.base import Source, batch_size_for
 from degan.errors import CacheError, DataError
 from degan.training.random_generators import seeded
-from degan.utils.advancing import counted
+from degan.utils.advancing import advance, counted, reported_to
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import locked, save_tensors
 from degan.utils.device_backend import without_capture_check
@@ -50,6 +51,7 @@ _MAX_CACHED_IMAGES = 20_000  # images of 3 x 32 x 32 in memory, 250 MB
 _LEARNING_RATE = 4e-3
 _LOCK_TIMEOUT_S = 1800.0
 _LOG_INTERVAL_S = 10.0
+_POLL_S = 1.0
 
 
 class Classifier(nn.Module):
@@ -121,18 +123,58 @@ def load_or_train(train: Source) -> Classifier:
         CacheError: the cache folder cannot be written, or another process holds it for half an hour.
         DataError: a sample cannot be read.
     """
+    with locked(_cache_path(train).with_suffix(".lock"), _LOCK_TIMEOUT_S, "training the classifier"):
+        return _cached(train, lambda: train_classifier(train))
+
+
+def _cached(train: Source, make: Callable[[], Classifier]) -> Classifier:
     path = _cache_path(train)
-    with locked(path.with_suffix(".lock"), _LOCK_TIMEOUT_S, "training the classifier"):
-        classifier = _read(path, train)
-        if classifier is None:
-            classifier = train_classifier(train)
-            try:
-                write_atomically(path, lambda temporary: _write(temporary, classifier))
-            except OSError as error:
-                raise CacheError(
-                    f"cannot write {path} ({error}); set DEGAN_CACHE to a folder with free space"
-                ) from None
+    classifier = _read(path, train)
+    if classifier is None:
+        classifier = make()
+        try:
+            write_atomically(path, lambda temporary: _write(temporary, classifier))
+        except OSError as error:
+            raise CacheError(f"cannot write {path} ({error}); set DEGAN_CACHE to a folder with free space") from None
     return classifier
+
+
+class BackgroundTraining:
+    """`load_or_train` on a thread, while an accelerator trains. The source must draw no random numbers.
+
+    It takes no lock, which a forked loader worker would inherit.
+    """
+
+    def __init__(self, train: Source):
+        with seeded(_SEED):
+            initial = Classifier(train.sample_shape, len(train.classes))
+        self._is_cancelled = False
+
+        def work() -> Classifier:
+            with reported_to(self._check_cancelled):
+                return _cached(train, lambda: _fit(initial, train))
+
+        # A new thread takes the process's number of threads when it first asks for it, and then keeps its own.
+        threads = torch.get_num_threads()
+        thread = ThreadPoolExecutor(1, "classifier", initializer=torch.get_num_threads)
+        thread.submit(torch.set_num_threads, 1).result()
+        torch.set_num_threads(threads)
+        self._future = thread.submit(work)
+        thread.shutdown(wait=False)
+
+    def _check_cancelled(self) -> None:
+        if self._is_cancelled:
+            raise CancelledError
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+
+    def result(self) -> Classifier:
+        """Wait for the classifier. Raises as `load_or_train`, or TimeoutError."""
+        deadline_s = time.monotonic() + _LOCK_TIMEOUT_S
+        while not wait([self._future], _POLL_S).done and time.monotonic() < deadline_s:
+            advance()
+        return self._future.result(0)
 
 
 def train_classifier(train: Source) -> Classifier:
@@ -141,6 +183,11 @@ def train_classifier(train: Source) -> Classifier:
     Raises:
         DataError: fewer than 2 samples.
     """
+    with _isolated_torch_state():
+        return _fit(Classifier(train.sample_shape, len(train.classes)), train)
+
+
+def _fit(classifier: Classifier, train: Source) -> Classifier:
     if len(train) < 2:
         raise DataError(f"the metrics' classifier needs two training samples, but the data has {len(train)}; add some")
     log.info("training the classifier for the metrics on %d samples (once)", len(train))
@@ -148,22 +195,19 @@ def train_classifier(train: Source) -> Classifier:
     epochs, per_epoch = _training_length(train)
     take = _make_reader(train)
     batches = [batch for _ in range(epochs) for batch in _batches(random.permutation(len(train))[:per_epoch])]
-    with _isolated_torch_state():
-        classifier = Classifier(train.sample_shape, len(train.classes)).train()
-        optimiser = without_capture_check(
-            torch.optim.AdamW(classifier.parameters(), lr=_LEARNING_RATE, weight_decay=1e-2)
-        )
-        logged_at = time.monotonic()
-        for step, batch in enumerate(counted(batches, "classifier")):
-            if time.monotonic() - logged_at >= _LOG_INTERVAL_S:
-                logged_at = time.monotonic()
-                log.info("training the classifier (%d of %d epochs)", step * epochs // len(batches) + 1, epochs)
-            for group in optimiser.param_groups:
-                group["lr"] = _LEARNING_RATE * _lr_multiplier(step / len(batches))
-            loss = F.cross_entropy(classifier(take(batch)), torch.from_numpy(train.labels[batch]))
-            optimiser.zero_grad(set_to_none=True)
-            loss.backward()
-            optimiser.step()
+
+    optimiser = without_capture_check(torch.optim.AdamW(classifier.parameters(), lr=_LEARNING_RATE, weight_decay=1e-2))
+    logged_at = time.monotonic()
+    for step, batch in enumerate(counted(batches, "classifier")):
+        if time.monotonic() - logged_at >= _LOG_INTERVAL_S:
+            logged_at = time.monotonic()
+            log.info("training the classifier (%d of %d epochs)", step * epochs // len(batches) + 1, epochs)
+        for group in optimiser.param_groups:
+            group["lr"] = _LEARNING_RATE * _lr_multiplier(step / len(batches))
+        loss = F.cross_entropy(classifier(take(batch)), torch.from_numpy(train.labels[batch]))
+        optimiser.zero_grad(set_to_none=True)
+        loss.backward()
+        optimiser.step()
     return classifier.eval().requires_grad_(False)
 
 

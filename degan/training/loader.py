@@ -6,12 +6,14 @@ batch at a seed of (seed, worker, number of the batch). So a random augmentation
 workers, and after a resume. Without the setting, the dataset shares its random generators with the networks.
 
 8-bit images are transferred as bytes, from a loader worker and to the device, and converted to floats there. They stay
-there if they fit, unless they come from a custom dataset, which may augment them.
+there if they fit, unless they come from a custom dataset, which may augment them. Images that stay are read only once,
+so no loader workers start for them.
 """
 
 import contextlib
 import copy
 import gc
+import math
 import multiprocessing.context
 import multiprocessing.queues
 import os
@@ -150,7 +152,11 @@ class Loader:
 
     def batch(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
         """The samples are float32 on the device. The task moves the batch of a raw dataset."""
-        if self._kept is not None and self._kept.is_complete:
+        if self._kept is None and self._may_keep:
+            size_bytes = len(shard) * math.prod(self._source.sample_shape)
+            self._may_keep = size_bytes <= DeviceShard.capacity_bytes(self._device)
+            self._kept = DeviceShard(self._source, shard.indices, self._device) if self._may_keep else None
+        if self._kept is not None:
             samples, labels = self._kept.batch(indices)
             return Batch(scale_pixels(samples), labels)
 
@@ -160,18 +166,7 @@ class Loader:
         samples = to_device(batch.samples, self._device)
         if samples.dtype != torch.uint8:
             return Batch(samples, batch.labels)
-        self._keep(shard, indices, samples)
         return Batch(scale_pixels(samples), batch.labels)
-
-    def _keep(self, shard: Shard, indices: np.ndarray, pixels: torch.Tensor) -> None:
-        if self._kept is None and self._may_keep and DeviceShard.fits(self._source, len(shard), self._device):
-            self._kept = DeviceShard(self._source, shard.indices, self._device)
-        if self._kept is None:
-            self._may_keep = False
-            return
-        self._kept.add(indices, pixels)
-        if self._kept.is_complete:
-            self._stop_workers()
 
     def _read(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
         if self._data.num_workers:

@@ -290,6 +290,8 @@ class Setup(Workload):
         optimiser = self.settings.optimiser
         if optimiser.schedule or optimiser.warm_up:
             self.learner.scale_rates(rate_share)
+        if isinstance(self.evaluator, Evaluator) and self.settings.run.evaluate_every:
+            self.evaluator.prepare_in_background()
 
     def use_part(self, number: int, more: Sequence[np.ndarray] = ()) -> None:
         indices = np.concatenate([self.parts[number], *more])
@@ -341,6 +343,8 @@ class Setup(Workload):
 
     def close(self) -> None:
         self.shard.close()
+        if isinstance(self.evaluator, Evaluator):
+            self.evaluator.close()
 
     def checkpoint(self, step: int, mode_state: ModeState, **values: Any) -> Checkpoint:
         arrays, mode_values = mode_state

@@ -3,7 +3,8 @@
 import functools
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -43,6 +44,9 @@ from degan.migrations import unrecorded_folders
 from degan.settings.schema.data import Data, Fit, Own
 from degan.utils import memory
 from degan.utils.paths import outer_path
+
+# More threads only wait for Python's lock.
+MAX_DECODERS = 8
 
 _UNKNOWN_ANCESTOR = (
     "init_from: the earlier run kept no list of its images, and the folder has changed, so a test image may have been "
@@ -277,16 +281,25 @@ class FolderSource(Source):
     def compact(self, indices: Indices) -> torch.Tensor:
         chosen = np.asarray(indices, dtype=np.int64)
         if self._pixels is None:
-            pixels = [self._decode([index])[0] for index in chosen]
+            pixels = [one for (one,) in self._decode_each([[index] for index in chosen])]
             return torch.from_numpy(np.array(pixels, dtype=np.uint8).reshape(-1, *self.sample_shape))
-        is_missing = ~self._is_decoded[chosen]
-        for index in np.unique(chosen[is_missing]):
-            if not self._is_decoded[index]:
-                # A volume is read in one piece, so cache all its slices.
-                same_file = self._indices_in_same_file(int(index) % len(self))
-                self._pixels[same_file] = self._decode(same_file)
-                self._is_decoded[same_file] = True
+        missing = np.unique(chosen[~self._is_decoded[chosen]]) % len(self)
+        # A volume is read in one piece, so cache all its slices.
+        of_files = {self.records[index].file: int(index) for index in missing}
+        groups = [self._indices_in_same_file(index) for index in of_files.values()]
+        for group, pixels in zip(groups, self._decode_each(groups), strict=True):
+            self._pixels[group] = pixels
+            self._is_decoded[group] = True
         return torch.from_numpy(self._pixels[chosen])
+
+    def _decode_each(self, groups: list[list[int]]) -> Iterator[list[np.ndarray]]:
+        """`_decode` on the worker's cores. Only Pillow is known to decode in several threads at once."""
+        threads = min(torch.get_num_threads(), MAX_DECODERS, len(groups))
+        if threads < 2 or any(self.records[group[0]].file.reader for group in groups):
+            yield from map(self._decode, groups)
+            return
+        with ThreadPoolExecutor(threads, "decoder") as pool:
+            yield from pool.map(self._decode, groups)
 
     def content(self) -> Content:
         model = [] if self._common.model is None else [repr(self._common.model).encode()]

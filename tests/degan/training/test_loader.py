@@ -189,10 +189,11 @@ def test_loader_workers_decode_the_images_of_a_folder_once_for_all(tmp_path):
 @on_device
 def test_images_cross_to_the_device_as_bytes_without_a_wait(device, workers):
     source = ImageSource(np.random.default_rng(0).integers(0, 256, (9, 3, 8, 8)), np.zeros(9), ["a"])
+    pytest.MonkeyPatch().setattr(Loader, "_start", lambda *given: pytest.fail("images that stay need no loader worker"))
     with counted() as counts:
         found = drawn(shard_of(source, workers, device=device, name="folder"), 4)
-    # Each image crosses once, and each batch has three indices.
-    assert (counts["bytes_to_device"], counts["wait"]) == (9 * 3 * 8 * 8 + 4 * 3 * 8, 0)
+    # Each image crosses once, with its row, and each batch has three indices.
+    assert (counts["bytes_to_device"], counts["wait"]) == (9 * (3 * 8 * 8 + 8) + 4 * 3 * 8, 0)
     assert_same(found.cpu(), drawn(Shard(source, np.arange(9), 1, 0, 3), 4))
 
 
