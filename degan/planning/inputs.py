@@ -87,7 +87,10 @@ class StepCosts(NamedTuple):
     """The time to train on a batch, to generate a sample and to read one; and the weights that workers share.
 
     `batch_s` is infinite if the batch does not fit into the device's memory.
+
+    Attributes:
         refresh_s: the eigenvectors of one of SOAP's refreshes.
+        features_s: the Frechet loss's features of one real image.
     """
 
     batch_s: float
@@ -95,6 +98,7 @@ class StepCosts(NamedTuple):
     read_s: float
     values: int
     refresh_s: float = 0.0
+    features_s: float = 0.0
 
 
 class EvaluationCosts(NamedTuple):
@@ -127,6 +131,7 @@ class Machine(NamedTuple):
         threads: the user's limit on a worker's threads, from the environment.
         missing_weights: why pretrained weights cannot be fetched, by their names.
         speeds: of each worker's host, where this machine has 1; empty if they were not measured.
+        shard_bytes: the size up to which a shard's images stay on the device.
     """
 
     cores: int
@@ -138,6 +143,7 @@ class Machine(NamedTuple):
     threads: int | None = None
     missing_weights: Mapping[str, str] = {}
     speeds: tuple[float, ...] = ()
+    shard_bytes: int = 0
 
 
 class Plan(NamedTuple):

@@ -26,7 +26,7 @@ MIN_TRAINING_SHARE, SHARE_BESIDE_CHEAPEST = 0.75, 0.5
 START_S, STEP_S = 10.0, 0.004
 # The share of the time that is kept for errors of the estimates.
 RESERVE = 0.02
-# A worker reads about so many images before its first step, for the reconstruction loss.
+# A worker reads about so many images before its first step, for the reconstruction loss and the Frechet loss.
 READ_AT_START = 2000
 # A run takes a snapshot about every minute, within these limits.
 MIN_SNAPSHOTS, MAX_SNAPSHOTS = 5, 30
@@ -47,7 +47,7 @@ def fit(draft: Draft) -> Draft:
         raise UsageError("a step does not fit into the device's memory; lower --size, or --set data.batch_size")
     seconds = draft.options.seconds
     start_s = START_S * draft.team.slowdown + draft.dataset.listing_s
-    start_s += draft.step.read_s * min(READ_AT_START, draft.shard_size)
+    start_s += (draft.step.read_s + draft.step.features_s) * min(READ_AT_START, draft.shard_size)
     # A first run that ends early has the evaluations of its own length.
     minutes = min(seconds, _most_steps(draft) * _step_s(draft) / MIN_TRAINING_SHARE) / 60
     least = LONG_RUN_EVALUATIONS if minutes >= LONG_RUN_MINUTES else SHORT_RUN_EVALUATIONS

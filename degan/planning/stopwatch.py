@@ -8,9 +8,8 @@ from collections.abc import Callable, Hashable
 
 import numpy as np
 import torch
-from msgspec.structs import replace
 
-from degan.core.runtime.training import Training
+from degan.core.runtime.trial_steps import TrialSteps, typical
 from degan.data.base import Batch, Source, batch_size_for
 from degan.data.shard import Shard
 from degan.errors import DeviceMemoryError
@@ -21,9 +20,8 @@ from degan.metrics.utility_evaluator import MAX_SAMPLES, MIN_SAMPLES, SAMPLES_PE
 from degan.models.backbone import PretrainedNetwork
 from degan.planning.inputs import Dataset, EvaluationCosts, StepCosts
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.models import MAX_REFRESH_EVERY
 from degan.storage.runs.metrics import LIKENESS_SAMPLES
-from degan.training import build, capture, device_memory
+from degan.training import build, device_memory
 from degan.training.gan_pair import GanPair
 from degan.training.learner import GradientLearner
 from degan.training.preconditioner import eigenvectors, rotated_sides
@@ -86,18 +84,6 @@ def _refresh_s(learner: GradientLearner, threads: int) -> float:
     return sum(_eigenvectors_s(side, threads) for one in weights for side in rotated_sides(one.shape))
 
 
-def _as_timed(settings: Experiment) -> Experiment:
-    """The settings of a typical step: after the warm start, and between two of SOAP's refreshes."""
-    traits = settings.mode.traits
-    has_own_steps = traits.uses_peer_discriminators or traits.evolves
-    return replace(
-        settings,
-        regularisation=replace(settings.regularisation, warm_start=0),
-        optimiser=replace(settings.optimiser, refresh_every=MAX_REFRESH_EVERY),
-        capture=False if has_own_steps else settings.capture,
-    )
-
-
 class Stopwatch:
     """Measures each cost once. Its methods raise UsageError if the networks do not fit the data."""
 
@@ -138,54 +124,41 @@ class Stopwatch:
     def _time_step(self, settings: Experiment, threads: int) -> StepCosts:
         source = self._train.resized(settings.image_size)
         refresh_every = settings.optimiser.refresh_every
-        settings = _as_timed(settings)
+        settings = typical(settings)
         learner = build.of_source(settings, source, 0, self._device)
         size = settings.data.batch_size
         shard = Shard(source, np.arange(size) % len(source), 0, 0, size)
         learner.adapt_to(shard)
         batch = shard.next_batch()
-        batch = batch._replace(samples=batch.samples.to(self._device))
 
-        batch_s = self._batch_s(settings, learner, batch, threads)
+        batch_s = self._batch_s(learner, batch, threads)
         if settings.has_two_stages:
             learner.set_progress(SECOND_STAGE)
-            batch_s = SECOND_STAGE * batch_s + (1 - SECOND_STAGE) * self._batch_s(settings, learner, batch, threads)
+            batch_s = SECOND_STAGE * batch_s + (1 - SECOND_STAGE) * self._batch_s(learner, batch, threads)
         refresh_s = _refresh_s(learner, threads) if settings.optimiser.algorithm == "soap" else 0.0
         if self._device.type == "cpu":
             # An accelerator trains meanwhile. On a CPU, the thread takes its time from the training.
             batch_s += refresh_s / refresh_every
 
-        sample_s = 0.0
+        sample_s = features_s = 0.0
         if isinstance(learner, GanPair):
             count = batch_size_for(TIMED_DEVICE_SAMPLES, source.sample_shape) if learner.masks else size
             latents = torch.zeros(count, learner.latent, device=self._device)
             with torch.no_grad():
                 sample_s = self._time(lambda: learner.generator.module(latents).sum().cpu(), threads) / count
+            if (frechet := learner.frechet) is not None:
+                reals = learner.as_compared(batch.samples.to(self._device))
+                features_s = self._time(lambda: frechet.sets_of(reals, torch.Generator())[0].cpu(), threads) / size
         random = np.random.default_rng(len(self._steps))
         read_s = median_time_s(lambda: source.take(random.integers(len(source), size=TIMED_IMAGES)), 1) / TIMED_IMAGES
-        return StepCosts(batch_s, sample_s, read_s, learner.size, refresh_s)
+        return StepCosts(batch_s, sample_s, read_s, learner.size, refresh_s, features_s)
 
-    def _batch_s(self, settings: Experiment, learner: GradientLearner, batch: Batch, threads: int) -> float:
+    def _batch_s(self, learner: GradientLearner, batch: Batch, threads: int) -> float:
         """The time of a step as a worker takes it: on a GPU, the replay of its recording."""
-        training = Training(settings, learner, lambda line: None, steps=1)
-        training.time_s = None
-        training.copies = False
-        training.may_lag = True
-
-        def train(steps: int) -> None:
-            for _ in range(steps):
-                training.begin(lambda: batch)
-                if settings.mode.traits.exchanges_gradients:
-                    training.apply(training.gradient())
-                else:
-                    training.train()
-                training.end()
-            training.settle()
-
-        # The first step prepares the kernels, and the next ones the recording.
-        train(1 + capture.EAGER_STEPS + capture.CHECKED_STEPS if learner.masks else 1)
+        trial = TrialSteps(learner, batch)
+        trial.warm_up()
         steps = TIMED_DEVICE_STEPS if learner.masks else 1
-        return self._time(lambda: train(steps), threads) / steps
+        return self._time(lambda: trial.take(steps), threads) / steps
 
     def evaluation(self, settings: Experiment, threads: int) -> EvaluationCosts:
         run, dataset, step = settings.run, self._dataset, self.step(settings, threads)
@@ -194,7 +167,8 @@ class Stopwatch:
         each_s = samples * step.sample_s
         verdict_s = 0.0
         trained = feature_classifier.samples_to_train(source)
-        first_s = trained * self._once(self._classifier_s, source, 1)
+        # Beside an accelerator's training, a thread trains that classifier.
+        first_s = trained * self._once(self._classifier_s, source, 1) if self._device.type == "cpu" else 0.0
         first_s += step.read_s * (min(trained, len(source)) + dataset.test + dataset.valid)
 
         if "utility" in run.metrics:

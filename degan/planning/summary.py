@@ -49,6 +49,8 @@ def _model(draft: Draft) -> str:
     what, other = RECIPES[settings.recipe]
     classes = "with" if settings.conditional else "without"
     shape = f"width {draft.blocks['model']['width']}, batches of {settings.data.batch_size}"
+    if settings.regularisation.frechet:
+        shape += ", and the Frechet loss"
     if settings.init_from:
         other = f"it continues from {settings.init_from}"
         if draft.options.width and draft.options.width < draft.blocks["model"]["width"]:

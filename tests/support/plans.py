@@ -26,6 +26,8 @@ class Speed(NamedTuple):
         width = getattr(settings.model, "width", 16) / 16
         pixels = settings.data.batch_size * (64 if settings.has_two_stages else settings.image_size) ** 2
         batch_s = self.fixed_s + self.image_s * pixels / 64**2 * (5 + width**2) / 6 / math.sqrt(threads)
+        if settings.regularisation.frechet:
+            batch_s += 0.6 * (batch_s - self.fixed_s)
         batch_s = batch_s if pixels <= self.most_pixels else math.inf
         return StepCosts(batch_s, self.image_s / 8, self.read_s, round(self.values * width**2))
 

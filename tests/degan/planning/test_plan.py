@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from degan.errors import UsageError
 from degan.planning.inputs import Machine, StepCosts
 from degan.planning.length import START_S, STEP_S
-from degan.settings.schema.models import DINOV2, RESNET
+from degan.settings.schema.models import DINOV2, EFFICIENTNET, RESNET
 from degan.utils.durations import duration
 from launch.local.plan import needs_of
 from peers.doctor.link import Link
@@ -40,6 +40,9 @@ def test_every_plan_uses_the_machine_and_partitions_and_a_longer_one_is_larger(n
             # The short plan already has batches of 16, so the time goes into the size and the width.
             sizes = [(one.image_size, one.model.width, one.data.batch_size) for one in (short, long)]
             assert sizes == [(64, 32, 16), (256, 64, 16)]
+        elif kind == "photos" and machine.gpus:
+            # The short plan already fills the GPU.
+            assert long.data.batch_size >= 32 and short.data.batch_size >= 16
         else:
             assert long.data.batch_size > short.data.batch_size or short.workers * short.data.batch_size > 64
         schedule = "two_stages" if long.has_two_stages else short.optimiser.schedule
@@ -130,7 +133,9 @@ def test_a_longer_plan_trains_with_the_same_values(kind, workers, count):
     short, long = (
         planned(dataset=images(count, 64, kind), workers=workers, size=64, minutes=one)[0] for one in (2, 600)
     )
-    assert (short.optimiser, short.regularisation) == (long.optimiser, long.regularisation)
+    assert short.optimiser == long.optimiser
+    # The Frechet loss needs a minimum of time.
+    assert replace(short.regularisation, frechet=0) == replace(long.regularisation, frechet=0)
     assert short.model == replace(long.model, width=short.model.width)
 
 
@@ -207,6 +212,33 @@ def test_a_batch_fits_the_shard_and_the_gpus_memory():
 def test_a_gpu_gets_loader_processes_only_for_slow_files():
     slow = MACHINES["1 GPU"]._replace(speed=GPU._replace(read_s=0.002))
     assert planned(slow)[0].data.num_workers > 1 and not planned(MACHINES["1 GPU"])[0].data.num_workers
+    assert not planned(slow._replace(shard_bytes=4000 * 3 * 64**2))[0].data.num_workers, "the images stay on the GPU"
+
+
+def test_a_gpu_takes_larger_batches_and_widths_while_they_are_nearly_free():
+    def choice(image_s, minutes=10):
+        machine = MACHINES["1 GPU"]._replace(speed=GPU._replace(fixed_s=0.02, image_s=image_s))
+        settings, _ = planned(machine, minutes=minutes)
+        return settings.data.batch_size, settings.model.width
+
+    assert choice(1e-5) == (64, 64)
+    assert choice(6e-4) == (32, 32)
+    assert choice(2e-3) == (16, 32)
+    assert choice(1e-5, minutes=2) == (16, 32), "too few steps would remain"
+
+
+def test_the_frechet_loss_is_planned_only_where_it_wins():
+    def has_loss(machine=MACHINES["2 cores"], dataset=None, **options):
+        settings, said = planned(machine, dataset, **options)
+        assert ("Frechet loss" in said) == bool(settings.regularisation.frechet)
+        return bool(settings.regularisation.frechet)
+
+    assert has_loss() and has_loss(mode="fegan") and has_loss(size=256) and has_loss(MACHINES["1 GPU"], size=128)
+    assert not has_loss(minutes=0.5, size=64) and not has_loss(size=32) and not has_loss(MACHINES["1 GPU"], size=256)
+    assert not has_loss(dataset=images(150)) and not has_loss(dataset=images(kind="drawings"))
+    assert not has_loss(mode="mdgan")
+    offline = MACHINES["2 cores"]._replace(missing_weights={EFFICIENTNET: "offline"})
+    assert not has_loss(offline) and "recipe_frechet" in planned(offline)[1]
 
 
 @pytest.mark.slow
