@@ -25,8 +25,8 @@ from torch import nn
 
 from degan.models.evaluating import device_of, evaluating
 from degan.models.logits import Logits, shifted
-from degan.utils.device_backend import aligned
 from degan.models.weights import WEIGHTED
+from degan.utils.device_backend import aligned
 
 # How a custom network takes labels: int64 (batch,) or (batch, 1); one-hot (batch, classes); or one-hot maps
 # (batch, classes, height, width) with the height and width of its other input.

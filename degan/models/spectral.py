@@ -25,6 +25,8 @@ from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.nn.utils.weight_norm import WeightNorm
 
+from degan.utils.device_backend import aligned
+
 # The power iterations for a weight that has changed entirely.
 ITERATIONS = 30
 # A vector whose length is further from 1 has been averaged.
@@ -87,7 +89,7 @@ def normalised_weights(layers: Sequence[nn.Module]) -> dict[nn.Module, torch.Ten
         with torch.autocast(matrices.device.type, enabled=False):
             u, v = _singular_vectors(matrices.detach(), [chains[layer][0] for layer in group], is_training)
             normalised = matrices / torch.bmm(u, torch.bmm(matrices, v.mT))
-        weights.update(zip(group, normalised.view(-1, *shape), strict=True))
+        weights.update(zip(group, map(aligned, normalised.view(-1, *shape)), strict=True))
     return weights
 
 

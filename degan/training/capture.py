@@ -8,6 +8,7 @@ start or a stage. Each key has its own recording. `degan.training.host_inputs` s
 Invariant: the training continues from a replay only after the check has passed. A failure ends all capturing.
 """
 
+import contextlib
 import logging
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from torch import nn
 
 from degan.data.base import Batch
 from degan.training import device_memory
-from degan.training.cuda_graph import RECORDERS
+from degan.training.cuda_graph import RECORDERS, warming_up
 from degan.training.host_inputs import HostInputs, from_host
 from degan.training.protocol import State
 from degan.utils.device_backend import cause_of
@@ -137,6 +138,11 @@ class Captures:
             self._eager_steps *= 2
         self._steps = {}
 
+    def disable(self) -> None:
+        """Take all further steps eagerly."""
+        self.is_enabled = False
+        self._steps = {}
+
     def enter(self, phase: Hashable) -> None:
         """Free the memory of an earlier phase's recordings."""
         if phase != self._phase:
@@ -154,7 +160,8 @@ class Captures:
         elif self.is_enabled and progress.eager_steps >= self._eager_steps:
             result, inputs = self._checked(progress, function, batches)
         else:
-            result, inputs = self._eager(function, batches)
+            with warming_up(self._device) if self.is_enabled else contextlib.nullcontext():
+                result, inputs = self._eager(function, batches)
             progress.eager_steps += 1
             progress.input_bytes = inputs.size_bytes
         inputs.finish()
@@ -174,8 +181,7 @@ class Captures:
             problem = cause_of(_first_error(error))
 
         if problem:
-            self.is_enabled = False
-            self._steps = {}
+            self.disable()
             progress.recording = None
             device_memory.release()
             text = f"warning: the step cannot be captured ({problem}), so it runs eagerly; capture: false skips the try"

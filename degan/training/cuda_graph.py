@@ -3,9 +3,10 @@
 Source: PyTorch's notes on CUDA graphs (CUDA semantics).
 """
 
+import contextlib
 import functools
 import gc
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -15,7 +16,7 @@ Recorder = Callable[[Callable[[], Any], torch.device], tuple[Any, Callable[[], N
 
 
 def record(function: Callable[[], Any], device: torch.device) -> tuple[Any, Callable[[], None]]:
-    """A `Recorder`. The function must have run before. Raises RuntimeError: it waits for the device."""
+    """A `Recorder`. The function must have run in `warming_up`. Raises RuntimeError: it waits for the device."""
     torch.cuda.synchronize(device)
     # The graph has its own memory, so it cannot reuse what the eager steps have cached.
     torch.cuda.empty_cache()
@@ -25,6 +26,24 @@ def record(function: Callable[[], Any], device: torch.device) -> tuple[Any, Call
         # After a failed capture, torch's random generator refuses to draw until a capture has succeeded.
         _capture(lambda: torch.zeros(1, device=device), device)
         raise
+
+
+@contextlib.contextmanager
+def warming_up(device: torch.device) -> Iterator[None]:
+    """A context for the eager steps before a capture, which run on its stream.
+
+    Libraries allocate a workspace for each stream at its first use, and ROCm hangs if that is during a capture.
+    """
+    if device.type != "cuda":
+        yield
+        return
+    current, stream = torch.cuda.current_stream(device), _stream(device)
+    stream.wait_stream(current)
+    try:
+        with torch.cuda.stream(stream):
+            yield
+    finally:
+        current.wait_stream(stream)
 
 
 def _capture(function: Callable[[], Any], device: torch.device) -> tuple[Any, Callable[[], None]]:

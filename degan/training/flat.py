@@ -72,7 +72,7 @@ class Group:
         module: its parameters are replaced in place; move the module to its device first.
         parameters: the trainable parameters of this group.
         statistics: the names of the buffers of this group.
-        values, gradient: float32 (layout.padded_size,) memory to use, for several modules in one vector; allocated if omitted.
+        values, gradient: memory to use, for several modules in one vector; allocated if omitted. Its padding is zeros.
 
     Attributes:
         values: float32 (layout.padded_size,), a leaf whose `.grad` collects the module's gradients.

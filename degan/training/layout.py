@@ -5,7 +5,7 @@ cuDNN's batch normalisation fails on other addresses, and so may a user's kernel
     memory    [w w w . | w w w w | w w . . | w]     networks and optimisers; the padding stays zero
     dense     [w w w | w w w w | w w | w]           peers, algorithms and checkpoints
 
-Invariant: the padding never leaves a learner. So nothing that averages over values sees it, and no stored format has it.
+Invariant: the padding never leaves a learner. So no average over values sees it, and no stored format has it.
 """
 
 import math

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from degan.errors import UsageError, without_passwords
+from degan.utils import device_errors
 from degan.utils.logs import redirect_to_devnull
 from degan.utils.spelling import closest_match
 
@@ -70,7 +71,7 @@ def run(name: str, command: Callable[[], int]) -> int:
         name: the prefix of error messages.
 
     Returns:
-        The command's exit code; 2 after a usage or OS error, 130 after Ctrl-C, 141 after a broken pipe.
+        The command's exit code; 2 after a usage, OS or GPU error, 130 after Ctrl-C, 141 after a broken pipe.
     """
     open_streams()
     try:
@@ -79,7 +80,12 @@ def run(name: str, command: Callable[[], int]) -> int:
         finally:
             _flush()
     except UsageError as error:
-        return _report_error(name, str(error))
+        return _report_error(name, device_errors.explain(error) or str(error))
+    except RuntimeError as error:
+        line = device_errors.explain(error)
+        if line is None:
+            raise
+        return _report_error(name, line)
     except BrokenPipeError:
         return BROKEN_PIPE
     except KeyboardInterrupt:

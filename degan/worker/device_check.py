@@ -1,12 +1,13 @@
-"""The doctor's check of the device: one training step of the experiment."""
+"""The doctor's check of the device: a training step of the experiment, and on a GPU also its capture."""
 
+import contextlib
 import math
 import time
 
 import numpy as np
 import torch
-from msgspec.structs import replace
 
+from degan.core.runtime.trial_steps import TrialSteps, typical
 from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.errors import UsageError
@@ -14,12 +15,16 @@ from degan.settings import Experiment
 from degan.training import build, device_memory, loss_trial
 from degan.training.accumulation import Batches
 from degan.training.device import accelerators, fallback_warning, take_device
+from degan.training.learner import GradientLearner
+from degan.training.masked import MaskedLearner
 from degan.training.random_generators import seeded
+from degan.utils import device_errors
 from peers.bus.redis.diagnosis import printable
 from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
 
 # The number of samples for `adapt_to`; the whole dataset would take minutes.
 MAX_SAMPLES = 256
+TIMED_STEPS = 8
 
 
 def finding(settings: Experiment, source: Source | None) -> Finding:
@@ -39,17 +44,23 @@ def finding(settings: Experiment, source: Source | None) -> Finding:
         if source is None:
             return _passed(settings, f"{seen}; no step was tried")
         with seeded(settings.seed, device):
-            step_s, is_finite = _try_step(settings, source, device)
+            learner, shard = _build(settings, source, device)
+            step_s, is_finite = _try_step(learner, shard)
+            later_steps = _try_capture(learner, shard) if is_finite else ""
+            del learner
     except (UsageError, RuntimeError, TypeError) as error:
         # Such as a torch without kernels for this GPU, or an operation that the backend lacks.
-        why, _, fix = printable(str(error).strip().partition("\n")[0]).partition("; ")
+        why, _, fix = printable(device_errors.explain(error) or str(error).strip().partition("\n")[0]).partition("; ")
         return Finding("device", FAIL, f"{seen}; a step fails: {why}", fix or _suggest_fix(device))
     finally:
-        device_memory.release()
+        # A device that has failed refuses this too.
+        with contextlib.suppress(RuntimeError):
+            device_memory.release()
 
     seen += f"; a first step took {step_s:.2g} s"
     if device.type == "cuda":
         seen += f" and {format_bytes(torch.cuda.max_memory_allocated(device))}"
+    seen += later_steps
     if not is_finite:
         return Finding("device", WARN, f"{seen}, and its gradient is not finite", "check the data and the loss")
     if settings.device == "auto" and device.type == "cpu" and (others := accelerators()):
@@ -59,12 +70,11 @@ def finding(settings: Experiment, source: Source | None) -> Finding:
 
 def time_step(settings: Experiment, source: Source) -> float:
     """The time of a training step, once `finding` has prepared the kernels."""
-    # A step of the warm start leaves out the discriminator.
-    settings = replace(settings, regularisation=replace(settings.regularisation, warm_start=0))
     device = take_device(settings.device)
     try:
         with seeded(settings.seed, device):
-            return min(_try_step(settings, source, device)[0] for _ in range(2))
+            learner, shard = _build(settings, source, device)
+            return min(_try_step(learner, shard)[0] for _ in range(2))
     finally:
         device_memory.release()
 
@@ -86,16 +96,40 @@ def _suggest_fix(device: torch.device) -> str:
 
 
 @device_memory.in_training
-def _try_step(settings: Experiment, source: Source, device: torch.device) -> tuple[float, bool]:
-    """Run one training step; returns its time in seconds, and whether the gradient is finite."""
-    learner = build.of_source(settings, source, 0, device)
+def _build(settings: Experiment, source: Source, device: torch.device) -> tuple[GradientLearner, Shard]:
+    learner = build.of_source(typical(settings), source, 0, device)
     size = settings.data.batch_size
     indices = np.random.default_rng(settings.seed).permutation(len(source))[: max(size, MAX_SAMPLES)]
     shard = Shard(source, indices, settings.seed, 0, size)
     learner.adapt_to(shard)
+    return learner, shard
+
+
+def _try_capture(learner: GradientLearner, shard: Shard) -> str:
+    """Take steps as a worker does, and describe them; "" unless it would try to capture them."""
+    if not (isinstance(learner, MaskedLearner) and learner.masks and learner.captures.is_enabled):
+        return ""
+    trial = TrialSteps(learner, shard.next_batch())
+
+    def milliseconds() -> str:
+        trial.warm_up()
+        began_s = time.perf_counter()
+        trial.take(TIMED_STEPS)
+        return f"{1000 * (time.perf_counter() - began_s) / TIMED_STEPS:,.1f} ms"
+
+    first = milliseconds()
+    if not learner.captures.is_enabled:
+        return f"; the capture failed, and an eager step takes {first}"
+    learner.captures.disable()
+    return f"; a step takes {milliseconds()} eager, and {first} captured"
+
+
+@device_memory.in_training
+def _try_step(learner: GradientLearner, shard: Shard) -> tuple[float, bool]:
+    """Run one training step; returns its time in seconds, and whether the gradient is finite."""
     batch = shard.next_batch()
     section = (0, learner.size)
-    if settings.optimiser.accumulate > 1:
+    if learner.settings.optimiser.accumulate > 1:
         batch = Batches.of([batch, shard.next_batch()], not learner.sample_shape)
 
     began_s = time.perf_counter()

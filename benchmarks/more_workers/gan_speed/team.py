@@ -52,7 +52,9 @@ class Worker:
         self._layout = layout_of(settings, self.learner)
         self._gradient = np.zeros(0, np.float32)
         options = options_of(settings, self._layout)
-        self._rule = make_rule(options, number, self._layout, self.learner.parameters((0, self.learner.size)).copy(), BufferPool())
+        self._rule = make_rule(
+            options, number, self._layout, self.learner.parameters((0, self.learner.size)).copy(), BufferPool()
+        )
         self._rule.begin(0)
         self._training.pending = self._rule.pending
 

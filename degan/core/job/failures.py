@@ -3,6 +3,7 @@
 import errno
 
 from degan.errors import UsageError
+from degan.utils import device_errors
 from degan.utils.command_names import resume_option
 from degan.utils.console import format_os_error
 
@@ -17,6 +18,8 @@ FIXES = {
 
 def explain(error: Exception) -> str | None:
     """Return the one-line message for an error; None for a bug in degan."""
+    if line := device_errors.explain(error):
+        return f"{line}; {resume_option()} continues from the last checkpoint"
     text = str(error)
     if isinstance(error, UsageError):
         return text

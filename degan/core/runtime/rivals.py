@@ -35,7 +35,9 @@ class Rivals:
     def renew(self, seed: int) -> None:
         """Give both networks of the pair new initial weights, drawn from a seed."""
         for name, fresh in self._build_networks(seed).items():
-            self._pair.load({name: to_numpy(fresh.dense_values.read()), f"{name}.{BUFFERS}": to_numpy(fresh.statistics())}, {})
+            self._pair.load(
+                {name: to_numpy(fresh.dense_values.read()), f"{name}.{BUFFERS}": to_numpy(fresh.statistics())}, {}
+            )
 
     def duel(self, network: str, real: Batch, rival: Vectors | None, loss: str | None) -> tuple[np.ndarray, float]:
         """Compute one network's gradient (for `apply`) and loss against an opponent.

@@ -89,7 +89,7 @@ def test_dinov2_waits_once_for_the_features_of_a_batch(device):
 def test_the_search_takes_many_queries_at_once_and_has_the_distances_of_the_cpu(device, shape):
     images = torch.nn.functional.interpolate(torch.rand(300, shape[0], 4, 4) * 2 - 1, shape[1:], mode="bilinear")
     queries = torch.cat([images[:35].flip(3), -images[:35]])
-    index, on_device_queries = NearestIndex(images, device), queries.to(device)
+    index, on_device_queries = NearestIndex(images.to(device), device), queries.to(device)
     with counted() as counts:
         found = index.distances(on_device_queries)
 

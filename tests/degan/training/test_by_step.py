@@ -96,7 +96,7 @@ def test_the_ramped_ema_spans_its_share_of_the_steps_between_both_limits(step, s
     pair.generator.values.data.fill_(1.0)
     pair.ema.values.data.fill_(0.0)
     pair.average((0, pair.size))
-    assert pair.ema.values.data.tolist() == pytest.approx([1 / span] * pair.ema.size)
+    assert pair.ema.dense_values.read().tolist() == pytest.approx([1 / span] * pair.ema.size)
 
 
 def test_the_reconstruction_fades_by_the_batches_also_after_a_checkpoint():

@@ -164,7 +164,8 @@ def test_the_experiment_decides_which_learner_is_built():
 @pytest.mark.parametrize(("algorithm", "vectors"), [("adam", 3), ("sgd", 1)])
 def test_a_host_that_cannot_hold_the_gradient_and_the_moments_is_told_in_one_line(monkeypatch, algorithm, vectors):
     settings = degan.settings.changed(experiment(), optimiser={"algorithm": algorithm})
-    needed_bytes = 4 * vectors * new_classifier(settings).size
+    # The network has padding, so its gradient has a dense copy too.
+    needed_bytes = 4 * (vectors + 1) * new_classifier(settings).size
     monkeypatch.setattr(memory, "free_bytes", lambda: needed_bytes)
     new_classifier(settings)
     monkeypatch.setattr(memory, "free_bytes", lambda: needed_bytes - 1)

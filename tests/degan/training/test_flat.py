@@ -31,32 +31,33 @@ def module():
 @pytest.mark.parametrize("is_given", [False, True])
 def test_parameters_and_gradients_are_views_in_module_order(is_given):
     net = module()
-    memory = [torch.full((12,), 99.0), torch.full((12,), 99.0)] if is_given else []
-    both = [piece[1:11] for piece in memory]
+    memory = [torch.full((22,), 99.0), torch.full((22,), 99.0)] if is_given else []
+    both = [piece[4:18].zero_() for piece in memory]
     assert count_parameters(net) == 10
     flat = Flat(net, *both)
     assert flat.size == 10 and flat.module is net
-    assert flat.values.tolist() == list(range(1, 11)) and flat.gradient.tolist() == [0] * 10
+    assert flat.values.tolist() == [1, 2, 3, 4, 5, 6, 0, 0, 7, 8, 0, 0, 9, 10] and flat.gradient.tolist() == [0] * 14
+    assert flat.dense_values.read().tolist() == list(range(1, 11))
     assert flat.statistics().tolist() == [11, 12, 13, 14] and flat.statistics().dtype == torch.float32
     for piece, own in zip(both, (flat.values, flat.gradient), strict=False):
         assert own.data_ptr() == piece.data_ptr()
     for piece in memory:
-        assert piece[0] == piece[11] == 99
+        assert piece[3] == piece[18] == 99
     # A write to the vector shows in the module, and the other way round.
     with torch.no_grad():
         flat.values[4] = -5
         net[2].bias[1] = -10
         net[2].running_var[0] = -13
-    assert net[0].bias[0] == -5 and flat.values[9] == -10
+    assert net[0].bias[0] == -5 and flat.values[13] == -10
     assert flat.statistics().tolist() == [11, 12, -13, 14]
     flat.load_statistics(torch.tensor([1.0, 2, 3, 4]))
     assert net[2].running_mean.tolist() == [1, 2] and net[2].running_var.tolist() == [3, 4]
     assert (net[1].weight == 100).all() and net[2].num_batches_tracked == 15
     # An optimiser of the one tensor moves the module by the module's gradients.
     net[0](torch.tensor([[1.0, 10]])).sum().backward()
-    assert flat.gradient.tolist() == [1, 10, 1, 10, 1, 1, 0, 0, 0, 0]
+    assert flat.dense_gradient.read().tolist() == [1, 10, 1, 10, 1, 1, 0, 0, 0, 0]
     net[0](torch.tensor([[1.0, 10]])).sum().backward()
-    assert flat.gradient.tolist() == [2, 20, 2, 20, 2, 2, 0, 0, 0, 0], "gradients gather"
+    assert flat.dense_gradient.read().tolist() == [2, 20, 2, 20, 2, 2, 0, 0, 0, 0], "gradients gather"
     torch.optim.SGD([flat.values], lr=0.5).step()
     assert net[0].weight.tolist() == [[0, -8], [2, -6]] and net[0].bias.tolist() == [-6, 5]
     flat.clear_gradient()
@@ -113,7 +114,7 @@ def learn(flat, steps=3):
         flat.clear_gradient()
         flat(SAMPLES).sum().backward()
         torch.optim.SGD([flat.values], lr=RATE).step()
-    return flat.values.detach()
+    return flat.dense_values.read()
 
 
 def learn_plainly(module, steps=3):

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from degan.settings.schema.models import Optimiser
+from degan.training.layout import Layout
 from degan.training.optimisers import optimiser_of
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -36,7 +37,7 @@ def test_steps_equal_those_of_torch(algorithm, rate, betas, size, steps, scale, 
     random = np.random.default_rng(seed)
     start = random.standard_normal(size).astype(np.float32)
     mine, theirs = parameter(start), parameter(start)
-    optimiser = optimiser_of(Optimiser(algorithm=algorithm, betas=betas), mine, [(size,)], rate)
+    optimiser = optimiser_of(Optimiser(algorithm=algorithm, betas=betas), mine, Layout([(size,)]), rate)
     kinds = {"adam": lambda: torch.optim.Adam([theirs], rate, betas), "sgd": lambda: torch.optim.SGD([theirs], rate)}
     reference = kinds[algorithm]()
     for _ in range(steps):
@@ -53,7 +54,7 @@ def test_steps_equal_those_of_torch(algorithm, rate, betas, size, steps, scale, 
 
 @pytest.mark.parametrize(("algorithm", "names"), [("adam", ["exp_avg", "exp_avg_sq"]), ("sgd", [])])
 def test_moments_are_zeros_before_the_first_step(algorithm, names):
-    optimiser = optimiser_of(Optimiser(algorithm=algorithm), parameter(np.ones(3, np.float32)), [(3,)], 0.1)
+    optimiser = optimiser_of(Optimiser(algorithm=algorithm), parameter(np.ones(3, np.float32)), Layout([(3,)]), 0.1)
     assert optimiser.steps == 0 and list(optimiser.moments) == names
     assert all(not vector.any() for vector in optimiser.moments.values())
 
@@ -63,11 +64,12 @@ import sys
 import torch
 from degan.settings.schema.models import Optimiser
 from degan.training.gan_pair import GanPair
+from degan.training.layout import Layout
 from degan.training.optimisers import optimiser_of
 for algorithm in ("adam", "sgd", "soap"):
     values = torch.nn.Parameter(torch.ones(3))
     values.grad = torch.ones(3)
-    optimiser_of(Optimiser(algorithm=algorithm), values, [(3,)], 0.1).step()
+    optimiser_of(Optimiser(algorithm=algorithm), values, Layout([(3,)]), 0.1).step()
 loaded = {"redis", "torch._dynamo"} & sys.modules.keys()
 sys.exit(f"loaded: {loaded}" if loaded else 0)
 """

@@ -10,6 +10,7 @@ from torch import nn
 import degan.settings
 from degan.errors import SettingsError
 from degan.settings.schema.models import Optimiser
+from degan.training.layout import Layout
 from degan.training.optimisers import Soap, optimiser_of
 from degan.training.preconditioner import COVARIANCE_DECAY, MAX_SIDE
 from launch.__main__ import main
@@ -152,7 +153,9 @@ def test_an_overflowing_covariance_is_dropped(delay):
 
 def test_the_refresh_follows_its_settings():
     values = nn.Parameter(torch.ones(15))
-    optimiser = optimiser_of(Optimiser(algorithm="soap", refresh_every=7, refresh_delay=2), values, [(5, 3)], RATE)
+    optimiser = optimiser_of(
+        Optimiser(algorithm="soap", refresh_every=7, refresh_delay=2), values, Layout([(5, 3)]), RATE
+    )
     bases = []
     for gradient in gradients(20, (5, 3)):
         train(values, optimiser, [gradient])
