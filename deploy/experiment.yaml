@@ -62,6 +62,7 @@ regularisation:
   augment_target: 0.0
   reconstruction: 0.0
   reconstruction_fades_after: 0
+  frechet: 0.0
   warm_start: 0
 optimiser:
   algorithm: adam

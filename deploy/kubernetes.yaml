@@ -74,6 +74,7 @@ stringData:
       augment_target: 0.0
       reconstruction: 0.0
       reconstruction_fades_after: 0
+      frechet: 0.0
       warm_start: 0
     optimiser:
       algorithm: adam
@@ -248,7 +249,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-35c4a957 --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-c917e6be --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

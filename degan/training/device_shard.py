@@ -34,14 +34,19 @@ class DeviceShard:
     def batch(self, indices: np.ndarray) -> Batch:
         """As `Source.compact_batch`, with the samples on the device."""
         rows = self._indices.searchsorted(indices)
-        missing = np.unique(rows[self._is_missing[rows]])
-        if len(missing):
-            pixels = self._source.compact(self._indices[missing])
-            self._pixels[self._on_device(missing)] = to_device(pixels, self._pixels.device)
-            self._is_missing[missing] = False
-
-        samples = self._pixels.index_select(0, self._on_device(rows))
+        if self._is_missing[rows].any():
+            samples = self._read(rows)
+            # No batch of an epoch has the images that remain after its last whole one.
+            rest = np.flatnonzero(self._is_missing)
+            if 0 < len(rest) < len(rows):
+                self._read(rest)
+        else:
+            samples = self._pixels.index_select(0, to_device(torch.from_numpy(rows), self._pixels.device))
         return Batch(samples, torch.from_numpy(self._source.labels[indices]))
 
-    def _on_device(self, rows: np.ndarray) -> torch.Tensor:
-        return to_device(torch.from_numpy(rows), self._pixels.device)
+    def _read(self, rows: np.ndarray) -> torch.Tensor:
+        """Read and keep the images of these rows."""
+        pixels = to_device(self._source.compact(self._indices[rows]), self._pixels.device)
+        self._pixels[to_device(torch.from_numpy(rows), self._pixels.device)] = pixels
+        self._is_missing[rows] = False
+        return pixels

@@ -192,8 +192,8 @@ def test_images_cross_to_the_device_as_bytes_without_a_wait(device, workers):
     pytest.MonkeyPatch().setattr(Loader, "_start", lambda *given: pytest.fail("images that stay need no loader worker"))
     with counted() as counts:
         found = drawn(shard_of(source, workers, device=device, name="folder"), 4)
-    # Each image crosses once, with its row, and each batch has three indices.
-    assert (counts["bytes_to_device"], counts["wait"]) == (9 * (3 * 8 * 8 + 8) + 4 * 3 * 8, 0)
+    # Each image crosses once, and each batch has three indices.
+    assert (counts["bytes_to_device"], counts["wait"]) == (9 * 3 * 8 * 8 + 4 * 3 * 8, 0)
     assert_same(found.cpu(), drawn(Shard(source, np.arange(9), 1, 0, 3), 4))
 
 
