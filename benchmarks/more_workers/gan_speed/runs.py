@@ -28,6 +28,7 @@ from degan.training import schedule
 BATCHES_PER_TIMING = 300
 # The choices of the plan, which a row records.
 CHOICES = "model.width", "data.batch_size", "recipe_exchange", "mode.parts", "mode.slack", "mode.local_time_s"
+CHOICES += ("regularisation.frechet",)
 METRICS = "fd", "recall", "precision", "variety"
 
 
