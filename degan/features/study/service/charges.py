@@ -2,11 +2,10 @@
 
 It keeps all sites' charges, and returns to the relay those that the relay lacks. Its states then say so (`witnessed`).
 
-It doubts its own charges if it has lost state, or its folder is a copy. It also does if the relay has lost state while
-the service was not running, because a site on a restored disk finds no other sign. The doubt covers the private
-experiments up to then that the site has not finished. It ends for an experiment once the site has heard a partner that
-has finished it, or else all that may be in its sums. Until then no private experiment runs, unless the operator
-approves.
+It doubts its own charges if it has lost state, and after each restart, because a restored disk shows no sign. A new
+service does if the relay has lost state before its start. The doubt covers the private experiments up to then that
+the site has not finished. It ends for an experiment once the site has heard a partner that has finished it, or else all
+that may be in its sums. Until then no private experiment runs, unless the operator approves.
 """
 
 import contextlib
@@ -45,12 +44,22 @@ class ChargeKeeper:
         # When the marks were last read, and what the index and the states then showed.
         self._read_s = -math.inf
         self._occasion: object = None
+        # After a restart, the doubt covers each experiment until the index of a loaded relay has been read.
+        self._is_restarting = bool(state.policy or state.records)
+        self._has_found_index = False
+        if self._is_restarting:
+            state.doubt = _after_restart(state)
 
     def update(
         self, relay: RelayQueue, index: QueueIndex, queue: Sequence[Submission], states: States, online: Collection[str]
     ) -> None:
         """`states` must be older than this call, so that the marks have what they promise. Raises redis.RedisError."""
+        self._first_read_s = min(self._first_read_s, self._now())
         self._raise_doubt(index)
+        if self._is_restarting:
+            self._state.doubt.last = max(self._state.doubt.last, index.last)
+            self._is_restarting = not self._has_found_index
+            self._has_found_index = self._is_loaded(relay)
         seat, doubt = self._state.site, self._state.doubt
         doubted = [
             one for one in queue if one.number <= doubt.last and seat in one.seats[: one.trainers] and one.has_epsilon
@@ -71,6 +80,10 @@ class ChargeKeeper:
         self._has_outlived_relay = True
         self.witnessed = 0
 
+    def _is_loaded(self, relay: RelayQueue) -> bool:
+        """A relay that is starting loads its index last."""
+        return relay.index() is not None or self._now() - self._first_read_s > PRESENCE_TTL_S
+
     def _exchange_marks(
         self, relay: RelayQueue, index: QueueIndex, queue: Sequence[Submission], states: States
     ) -> None:
@@ -81,9 +94,8 @@ class ChargeKeeper:
             return
 
         self.witnessed = 0
-        self._first_read_s = min(self._first_read_s, self._now())
-        # A relay that is starting loads its index last, and would drop a saved mark in favour of an older one of ours.
-        is_loaded = relay.index() is not None or self._now() - self._first_read_s > PRESENCE_TTL_S
+        # A relay that is starting would drop a saved mark in favour of an older one of ours.
+        is_loaded = self._is_loaded(relay)
         marks = run_keys.charge_marks(relay)
         self._seen.add(marks)
         while not self._seen.is_within(marks):
@@ -102,7 +114,8 @@ class ChargeKeeper:
         if index.relay_loss.serial > state.relay_loss:
             state.relay_loss = index.relay_loss.serial
             if not self._has_outlived_relay:
-                state.doubt = Doubt(index.relay_loss.last, before.is_certain and bool(before.unheard), before.is_copy)
+                last = max(before.last, index.relay_loss.last)
+                state.doubt = Doubt(last, before.is_certain and bool(before.unheard), before.is_restarted)
         if state.lost:
             if state.doubt.is_approved or not state.doubt.is_certain:
                 state.doubt = Doubt(is_certain=True)
@@ -115,7 +128,7 @@ class ChargeKeeper:
             if not answers or any(one.state == "unseen" for one in answers):
                 continue
             # The states of an absent site may come from a restore of the relay that nobody has noticed.
-            is_current = seat in online or not (doubt.is_certain or doubt.is_copy)
+            is_current = seat in online or not (doubt.is_certain or doubt.is_restarted)
             if is_current and (answers[0].witnessed or 0) > self._state.relay_loss:
                 doubt.heard.append(seat)
 
@@ -146,6 +159,18 @@ class ChargeKeeper:
             if is_in_sums and not self._has_finished(submission):
                 finished |= full_charge(submission, own, self._relay_url)
         return finished
+
+
+def _after_restart(state: ServiceState) -> Doubt:
+    """An experiment that has ended for this site, and was settled or approved, needs no partner again."""
+    before = state.doubt
+    settled = [
+        record.digest
+        for number, record in state.records.items()
+        if record.is_final and (record.digest in before.settled or (before.is_approved and number <= before.last))
+    ]
+    is_certain = before.is_certain and before.is_open
+    return Doubt(max([before.last, *state.records]), is_certain, is_restarted=True, settled=settled)
 
 
 @functools.cache

@@ -8,7 +8,6 @@
 | NUMBER.TIME/ | that of an experiment which has lost its number |
 | keys/ | the site's identity for secure sums, and the identities that it has pinned; shared by all experiments |
 | queue/records.json | the `ServiceState` |
-| queue/stamp | the ctime with which the service has written that file |
 | queue/copy | the signed index and experiments, as a `QueueCopy` |
 | queue/NUMBER.yaml, queue/NUMBER.txt | its submitted settings, and its worker's output |
 | queue/NUMBER.retry | the operator's request to run it again; it holds the `hold` that this approves |
@@ -103,7 +102,7 @@ class Doubt(msgspec.Struct, omit_defaults=True):
     Attributes:
         last: the number of the newest experiment that it covers.
         is_certain: whether the site itself is known to have lost state, and not only the relay.
-        is_copy: whether its folder is a copy, which may be an older one.
+        is_restarted: whether its service has restarted, perhaps on a restored disk.
         heard, unheard: the partners that have returned their charges since, and those that are still needed.
         settled: the digests of the experiments that need no further partner.
         is_approved: whether the operator lets the site continue without the `unheard`.
@@ -111,7 +110,7 @@ class Doubt(msgspec.Struct, omit_defaults=True):
 
     last: int = 0
     is_certain: bool = False
-    is_copy: bool = False
+    is_restarted: bool = False
     heard: list[str] = []
     unheard: tuple[str, ...] = ()
     settled: list[str] = []
@@ -119,8 +118,8 @@ class Doubt(msgspec.Struct, omit_defaults=True):
 
     def __str__(self) -> str:
         loss = "it has lost state" if self.is_certain else "the relay has lost state, perhaps with this site"
-        if self.is_copy and not self.is_certain:
-            loss = "its folder is a copy, perhaps from a backup"
+        if self.is_restarted and not self.is_certain:
+            loss = "its service has restarted, perhaps from a backup"
         seats = ", ".join(self.unheard)
         return f"this site's spent budget is unknown: {loss}, and {seats} may know charges that its ledger lacks"
 
@@ -168,7 +167,6 @@ class ServiceFolder:
         self._queue = path / "queue"
         self.copy = self._queue / "copy"
         self._records = self._queue / "records.json"
-        self._stamp = self._queue / "stamp"
 
     @staticmethod
     def of(invited: Invitation, out: str | None) -> ServiceFolder:
@@ -218,14 +216,6 @@ class ServiceFolder:
     def save(self, state: ServiceState) -> None:
         """Raises OSError."""
         write_atomically(self._records, msgspec.json.encode(state), mode=PRIVATE)
-        write_atomically(self._stamp, str(self._records.stat().st_ctime_ns))
-
-    def is_copy(self) -> bool:
-        """Whether another program has written the state, as a restore does. Only a disk's snapshot keeps a ctime."""
-        try:
-            return self._stamp.read_bytes() != b"%d" % self._records.stat().st_ctime_ns
-        except OSError:
-            return False
 
     def read(self) -> ServiceState:
         """Raises UsageError."""

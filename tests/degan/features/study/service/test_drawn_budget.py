@@ -338,20 +338,21 @@ def test_sites_that_have_lost_nothing_wait_for_no_absent_partner(world, event):
     assert all(line.startswith("privacy: epsilon") for line, _ in a.statements + b.statements)
 
 
-@pytest.mark.costly
-@pytest.mark.parametrize("backup", ["files", at_release("disk")])
-def test_a_restore_that_loses_only_answers_is_noticed_by_the_site_or_the_organiser(world, monkeypatch, backup):
+def test_a_site_that_is_restored_with_the_relay_asks_its_partner_although_nobody_notices(world):
     a, b, c = world.sites
     world.submit()
     world.poll(b)
     world.back_up()
     world.poll(a)
     world.run()
-    if backup == "disk":
-        monkeypatch.setattr("degan.features.study.service.folder.ServiceFolder.is_copy", lambda _: False)
-        organiser.overview(FILE)
     a.crash()
     b.restore_machine()
-    world.restart_relay("restored")
+    world.relay.restore_relay(*world.backup)
     world.poll(b, c)
+    world.run()
     assert b.state(1) == "waiting"
+
+    world.poll(a)
+    world.run()
+    assert b.state(1) != "waiting" and b.epsilon == pytest.approx(EPSILON)
+    world.check()
