@@ -361,6 +361,29 @@ def test_the_survivors_divide_a_lost_shard_and_resume_with_their_own(tmp_path):
     ByHand(story).run(tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("mode", "trainers"),
+    [
+        ("{name: federated, leaders: 1, local_steps: 1, fraction: 1.0}", (0, 1, 2)),
+        ("{name: federated, leaders: 1, local_steps: 1, fraction: 1.0, leader_trains: false}", (1, 2)),
+    ],
+    ids=["leader trains", "leader idles"],
+)
+def test_workers_that_follow_only_their_leader_divide_a_lost_shard_too(tmp_path, mode, trainers):
+    def story(run):
+        hosts = run.machines(4)
+        run.start(hosts, 100, "--set", "data.batch_size=512", "--set", f"mode={mode}")
+        run.reach(hosts, 2)
+        own = {one: hosts[one].shard for one in (*trainers, 3)}
+        hosts[3].signals.is_leaving = True
+        run._await(lambda: all(hosts[one].has_said("is drawn again") for one in trainers), END_S, "no division")
+        run.stop(hosts[:3])
+        taken = [hosts[one].shard - own[one] for one in trainers]
+        assert set().union(*taken) == own[3] and sum(map(len, taken)) == len(own[3])
+
+    ByHand(story).run(tmp_path)
+
+
 def test_a_newcomer_takes_the_runs_rates_and_the_shard_of_a_lost_host(tmp_path):
     def story(run):
         room, hosts = ("--set", "bus.max_workers=6"), run.machines(3)

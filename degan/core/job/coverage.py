@@ -2,7 +2,8 @@
 
 A planned worker has the shard of its number. The newcomers, in their order, take the shards of the absent ones; a
 newcomer for which none is left shares that of worker `number mod shards`. If shards are random, the workers divide
-those that stay vacant for an epoch. Each worker derives this from the members that it sees, so nothing is sent.
+those that stay vacant for an epoch. Each worker derives this from the members that it sees. In rounds it may follow
+only the leaders, who then name the others.
 """
 
 import contextlib
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from degan.core.job.console import Console
 from degan.core.job.workload import Workload
-from degan.core.runtime.mode import Mode
+from degan.core.runtime.mode import AnnouncesMembers, Mode
 from degan.settings import newcomers
 from degan.settings.schema.data import Iid
 from degan.settings.schema.experiment import Experiment
@@ -43,15 +44,16 @@ class Coverage:
         self._shards = len(workload.parts)
         self._is_tracked = mode.bus is not None and self._shards > 1 and _draws_together(self._settings)
         # A worker knows only of the peers that it follows, such as its neighbours or the leaders.
-        followed = {peer for group in mode.bus.servers for peer in group} if mode.bus is not None else set()
-        self._unseen = set(range(self._shards)) - followed
+        self._followed = {peer for group in mode.bus.servers for peer in group} if mode.bus is not None else set()
+        self._unseen = set(range(self._shards)) - self._followed - {workload.worker}
+        self._rounds = mode if isinstance(mode, AnnouncesMembers) else None
         self._gaps = undrawn.read(home)
         self._missing: tuple[int, ...] = ()
         self._shares: dict[tuple[int, ...], float] = {(): 0.0}
         self._shard = workload.worker % max(1, self._shards)
         # Other splits stand for sites. On a graph, the workers do not see the same members.
         traits = self._settings.mode.traits
-        sees_all = not (self._unseen - {workload.worker} or traits.gossips or traits.evolves)
+        sees_all = self._rounds is not None or not (self._unseen or traits.gossips or traits.evolves)
         self._may_divide = isinstance(self._settings.data.split, Iid) and sees_all
         # The samples that this worker had drawn when a shard became vacant, and what it has divided among whom.
         self._vacant_since: int | None = None
@@ -105,7 +107,9 @@ class Coverage:
 
     def _present(self, view: MembershipView) -> set[int]:
         """The workers that are not known to be absent."""
-        present = {self._workload.worker, *view.live, *view.returning, *self._unseen}
+        announced = None if self._rounds is None or not self._unseen else self._rounds.announced_members()
+        unseen = self._unseen if announced is None else set(announced) - self._followed
+        present = {self._workload.worker, *view.live, *view.returning, *unseen}
         traits = self._settings.mode.traits
         if traits.gossips or traits.evolves:
             # On a graph only the neighbours of this round are members, also where the bus follows other workers.
@@ -117,15 +121,23 @@ class Coverage:
         if not vacant or not self._may_divide:
             self._vacant_since = None
             return False
+        if self._idle_worker() == self._workload.worker:
+            # It has no epochs; the others report the gap.
+            return True
         if self._vacant_since is None:
             self._vacant_since = self._workload.drawn
         return self._workload.drawn - self._vacant_since >= len(self._workload.parts[self._shard])
+
+    def _idle_worker(self) -> int | None:
+        return None if self._rounds is None else self._rounds.idle_leader()
 
     def _draw_from(self, holders: dict[int, int], divided: tuple[int, ...], step: int) -> None:
         """Draw from this worker's shard, and from its share of the `divided` ones."""
         me = self._workload.worker
         shard = holders[me]
-        workers = sorted(holders) if divided else []
+        idle = self._idle_worker()
+        divided = () if me == idle else divided
+        workers = sorted(holders.keys() - {idle}) if divided else []
         if (shard, divided, workers) == self._division:
             return
         self._division = shard, divided, workers

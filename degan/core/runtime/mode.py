@@ -123,6 +123,17 @@ class HasLeader(Protocol):
         """The newest packed `degan.storage.runs.leader_record.LeaderRecord` that this worker has."""
 
 
+@runtime_checkable
+class AnnouncesMembers(Protocol):
+    """A mode in which a worker may follow only the leaders, who follow all."""
+
+    def announced_members(self) -> list[int] | None:
+        """The workers that the leader of the newest round has seen; None if these are the planned ones."""
+
+    def idle_leader(self) -> int | None:
+        """The leader of the newest round, if it does not train."""
+
+
 class Runner(Mode):
     """The base of the runners."""
 

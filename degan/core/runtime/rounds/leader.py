@@ -10,7 +10,7 @@ from degan.core.runtime.peer_runner import weight_magnitude
 from degan.core.runtime.rounds.aggregator import Aggregation, Aggregator
 from degan.core.runtime.rounds.link import deadline_of
 from degan.core.runtime.rounds.member import UNREAD, Member, RoundParts
-from degan.core.runtime.rounds.peer_fields import mean_losses, untrained_of
+from degan.core.runtime.rounds.peer_fields import MEMBERS, mean_losses, untrained_of
 from degan.core.runtime.rounds.reminders import DECLINE
 from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.data.base import Batch
@@ -140,6 +140,7 @@ class Leader:
             "steps": self._shared.steps,
             "digest": self._shared.digest() if self._may_recall else None,
             "sampled": self._cohort.to_plain(),
+            **self._members_field(step),
         }
         if self._shared.is_large:
             fields[UNREAD] = sorted(self._unread)
@@ -156,6 +157,13 @@ class Leader:
         answered = gathered.messages if self._conclude(step, gathered) else {}
         self._swaps.wait(step, lambda sender: sender in answered)
         return gathered.losses or mean_losses(answered, self._driver.training.learner.losses)
+
+    def _members_field(self, step: int) -> dict[str, list[int]]:
+        """From this, the workers that follow only the leaders learn which shards are vacant."""
+        settings, view = self._link.settings, self._rounds.roster.company(step)
+        members = sorted({self._me, *view.live, *view.returning})
+        is_needed = settings.splits_one_dataset and members != list(range(settings.workers))
+        return {MEMBERS: members} if is_needed else {}
 
     def _warn_of_late_answers(self, step: int) -> None:
         """Only an answer that arrives after all shows that its worker was slow, and not dead."""

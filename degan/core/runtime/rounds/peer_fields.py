@@ -11,6 +11,8 @@ from peers.types import PeerMessage
 
 MAX_COUNT = 2**48  # The upper bound on sample counts, rounds and terms.
 MAX_CLASSES = 2**16
+# In a round's announcement: the workers that the leader sees, unless these are the planned ones.
+MEMBERS = "members"
 
 
 def read_count(fields: dict[str, Any], name: str) -> int:

@@ -56,6 +56,7 @@ from degan.core.runtime.rounds.layout import (
 from degan.core.runtime.rounds.leader_state import LeaderState
 from degan.core.runtime.rounds.link import Link
 from degan.core.runtime.rounds.member import RoundParts
+from degan.core.runtime.rounds.peer_fields import MEMBERS, is_count
 from degan.core.runtime.rounds.protocol import RoundProtocol, Side
 from degan.core.runtime.rounds.recovery import FETCH_ERRORS, WANT, join
 from degan.core.runtime.rounds.reminders import DECLINE
@@ -374,6 +375,13 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
     def leader_record(self) -> str:
         return self._state.attendance
+
+    def announced_members(self) -> list[int] | None:
+        members = None if self._state.newest is None else self._state.newest.fields.get(MEMBERS)
+        return list(filter(is_count, members)) if isinstance(members, list) else None
+
+    def idle_leader(self) -> int | None:
+        return None if self._link.mode.leader_trains else self._state.leader
 
     def ask_to_stop(self, step: int) -> None:
         self._state.ask_to_stop()
