@@ -7,6 +7,7 @@
 | checkpoints, snapshots and other tensors | the tensors of `keep_local`, and the state that may reveal them |
 
 The site keeps the originals. A checkpoint without local tensors is complete in itself, and has `SHARED_ONLY_KEY`.
+With an epsilon or a secure sum, `degan.outgoing.protected_files` withholds more.
 """
 
 import contextlib
@@ -15,13 +16,14 @@ import hashlib
 import json
 import mmap
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
 from degan.errors import UsageError
 from degan.migrations import histories
+from degan.outgoing import protected_files
 from degan.outgoing.vocabulary import MASK, Vocabulary
 from degan.settings import parse
 from degan.storage.runs.folder import DATA, SHARDS, STATS, VERDICT
@@ -109,18 +111,23 @@ class SiteFiles:
 
     @property
     def has_own_data(self) -> bool:
-        """Whether each host has its own data; also true if the settings are unreadable."""
+        """Whether a host's data may be private. A script may read anything, and the settings may be unreadable."""
         with contextlib.suppress(KeyError, TypeError):
-            if self._is_script:
-                # Its split is always `own`.
-                return bool(self._values["data"].get("root") or self._values.get("keep_local"))
-            return bool(self._values["data"]["split"]["kind"] == "own")
+            return self._is_script or self._is_protected or self._values["data"]["split"]["kind"] == "own"
         return True
+
+    @property
+    def _has_epsilon(self) -> bool:
+        return (self._values.get("privacy") or {}).get("epsilon") is not None
+
+    @property
+    def _is_protected(self) -> bool:
+        return self._has_epsilon or (self._values.get("privacy") or {}).get("secure_sum") is not None
 
     @functools.cached_property
     def _vocabulary(self) -> Vocabulary:
         code = (f"{path.name} {path.read_text('utf-8', 'replace')}" for path in self._project.rglob("*.py"))
-        return Vocabulary(self._settings, [str(self._run), *code])
+        return Vocabulary(self._settings, [str(self._run), *code], keeps_counts=not self._is_protected)
 
     def allows(self, name: Path) -> bool:
         if name.name in (DATA, SHARDS, HISTORY):
@@ -128,20 +135,28 @@ class SiteFiles:
             has_trained = any(self._run.glob(f"w*/{STATS}")) or any(self._run.glob("w*/checkpoints/*"))
             if not has_trained:
                 return False
-        return any(name.full_match(pattern) for pattern in ALLOWED)
+        return any(map(name.full_match, protected_files.ALLOWED if self._is_protected else ALLOWED))
 
     def lines(self, name: Path, data: bytes) -> bytes:
         """What may leave of some complete lines of an allowed file."""
         text = data.decode("utf-8", "replace")
         if name.name == LOG:
-            return self._vocabulary.censor_log(text).encode()
-        if name.name != EVENTS:
+            return self._vocabulary.censor_log(text, only_errors=self._is_protected).encode()
+        if name.name != EVENTS and not self._is_protected:
             return data
-        events = []
+        records = []
         for line in text.splitlines():
-            with contextlib.suppress(ValueError):
-                events.append(json.dumps(json.loads(line, object_hook=self._without_reasons)) + "\n")
-        return "".join(events).encode()
+            with contextlib.suppress(ValueError, AttributeError):
+                records.append(self._record(name, json.loads(line, object_hook=self._without_reasons)))
+        return "".join(json.dumps(record) + "\n" for record in records if record).encode()
+
+    def _record(self, name: Path, record: dict[str, Any]) -> dict[str, Any]:
+        """What may leave of a line of JSON; empty for nothing."""
+        if name.name == STATS:
+            return protected_files.select(record, protected_files.STATS_FIELDS)
+        if name.name == EVENTS and (not self._is_protected or protected_files.is_progress(record)):
+            return record
+        return {}
 
     def _without_reasons(self, record: dict[str, Any]) -> dict[str, Any]:
         texts = record.keys() & {"why", "why_not", "notice"}
@@ -158,7 +173,9 @@ class SiteFiles:
 
     def _content(self, name: Path, others: Mapping[Path, Blocks | None]) -> Blocks | None:
         path = self._run / name
-        if name.name in (LOG, EVENTS):
+        if self._is_protected and (reduced := self._protected_content(name, others)) is not None:
+            return reduced
+        if name.name in (LOG, EVENTS) or (name.name == STATS and self._is_protected):
             data = path.read_bytes()
             return [self.lines(name, data[: data.rfind(b"\n") + 1])]
         if name.name == DATA:
@@ -166,16 +183,36 @@ class SiteFiles:
         if name.name == VERDICT:
             return _as_json(json.loads(path.read_bytes(), object_hook=self._without_reasons))
         if name.name == HISTORY:
-            history = json.loads(histories.upgrade(path))
-            return _as_json({key: history[key] for key in HISTORY_FIELDS if key in history} | NO_SAMPLES)
+            return _as_json(self._select(json.loads(histories.upgrade(path)), HISTORY_FIELDS) | NO_SAMPLES)
         if name.suffix == ".safetensors" and (patterns := self._local_patterns(name)):
             return _without_tensors(path, [*patterns, *OWN_STATE] if name.stem == "optimiser" else patterns)
         if name.name == MANIFEST and self._local_patterns(name):
-            return _shared_only(path, {one.name: others[one] for one in others if one.parent == name.parent})
+            return _shared_only(path, _siblings(name, others))
         return None
+
+    def _protected_content(self, name: Path, others: Mapping[Path, Blocks | None]) -> Blocks | None:
+        """None for a file that leaves as without protection."""
+        path = self._run / name
+        if name.name == DATA:
+            return _as_json(self._select(json.loads(path.read_bytes()), protected_files.SUMMARY_FIELDS))
+        if name.name == protected_files.PRIVACY_RECORD:
+            return _as_json(protected_files.without_unit_counts(json.loads(path.read_bytes())))
+        if name.name == "optimiser.safetensors":
+            return _without_tensors(path, ["*"])
+        if name.name == MANIFEST:
+            return _shared_only(path, _siblings(name, others), protected_files.checkpoint_values)
+        return None
+
+    def _select(self, record: Mapping[str, Any], fields: Iterable[str]) -> dict[str, Any]:
+        withheld = protected_files.RANGE_FIELDS if self._has_epsilon else ()
+        return protected_files.select(record, set(fields).difference(withheld))
 
     def _local_patterns(self, name: Path) -> list[str] | None:
         return local_patterns(self._run / name.parts[0], self._values.get("keep_local") or (), self._is_script)
+
+
+def _siblings(name: Path, contents: Mapping[Path, Blocks | None]) -> dict[str, Blocks | None]:
+    return {one.name: blocks for one, blocks in contents.items() if one.parent == name.parent}
 
 
 def _as_json(value: object) -> Blocks:
@@ -204,7 +241,9 @@ def _without_tensors(path: Path, patterns: list[str]) -> Blocks:
     return [len(text).to_bytes(8, "little") + text, *blocks]
 
 
-def _shared_only(path: Path, contents: Mapping[str, Blocks | None]) -> Blocks:
+def _shared_only(
+    path: Path, contents: Mapping[str, Blocks | None], reduce: Callable[[dict[str, Any]], dict[str, Any]] = dict
+) -> Blocks:
     """The manifest for a checkpoint's reduced files. Raises ValueError, KeyError: the checkpoint is damaged."""
     manifest = json.loads(path.read_bytes())
     if manifest.pop("sum") != _checksum(manifest):
@@ -213,12 +252,13 @@ def _shared_only(path: Path, contents: Mapping[str, Blocks | None]) -> Blocks:
         with path.with_name(name).open("rb") as file:
             if hashlib.file_digest(file, "sha256").hexdigest() != expected:
                 raise ValueError(f"{file.name} is damaged")
-        digest = hashlib.sha256()
-        for block in contents[name] or ():
-            digest.update(block)
-        manifest["files"][name] = digest.hexdigest()
+        if (blocks := contents[name]) is not None:
+            digest = hashlib.sha256()
+            for block in blocks:
+                digest.update(block)
+            manifest["files"][name] = digest.hexdigest()
 
-    manifest["values"][SHARED_ONLY_KEY] = True
+    manifest["values"] = reduce(manifest["values"]) | {SHARED_ONLY_KEY: True}
     if "kept" in manifest["values"]:
         # The numbers of a script's ranks and of their kept objects.
         manifest["values"]["kept"] = [0, 0]

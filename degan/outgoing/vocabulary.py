@@ -50,9 +50,11 @@ class Vocabulary:
     Args:
         settings: the text of the run's settings.
         known: other texts that the reader has, such as the user's code.
+        keeps_counts: False masks all numbers but those of steps and lines.
     """
 
-    def __init__(self, settings: str, known: Iterable[str] = ()) -> None:
+    def __init__(self, settings: str, known: Iterable[str] = (), keeps_counts: bool = True) -> None:
+        self._keeps_counts = keeps_counts
         words = {word for text in (settings, *known) for word in _WORD.findall(text)}
         degan_words, self._count_phrases = _degan_messages()
         self._words = degan_words.union(words, map(os.path.expanduser, words))
@@ -62,12 +64,12 @@ class Vocabulary:
         """Replace all other words by `MASK`."""
         return "\n".join(map(self._censor_line, text.split("\n")))
 
-    def censor_log(self, text: str) -> str:
+    def censor_log(self, text: str, only_errors: bool = False) -> str:
         """Like `censor`, for complete lines of a log. What user code has printed is left out, except for errors."""
         lines = []
         for line in text.splitlines():
             message = strip_timestamp(line)
-            if message != line or _ERROR_LINE.match(line) or _FRAME.fullmatch(line):
+            if (message != line and not only_errors) or _ERROR_LINE.match(message) or _FRAME.fullmatch(line):
                 lines.append(line.removesuffix(message) + self._censor_line(message) + "\n")
         return "".join(lines)
 
@@ -81,7 +83,7 @@ class Vocabulary:
 
         def censored(word: re.Match[str]) -> str:
             is_enclosed = line.endswith(self._count_phrases, 0, word.start()) and line.startswith(")", word.end())
-            if is_enclosed and _SHORT_NUMBER.fullmatch(word[0]):
+            if is_enclosed and self._keeps_counts and _SHORT_NUMBER.fullmatch(word[0]):
                 return word[0]
             before = by_end.get(word.start() - 1, "") if line.endswith(" ", 0, word.start()) else ""
             after = by_start.get(word.end() + 1, "") if line.startswith(" ", word.end()) else ""
@@ -98,7 +100,7 @@ class Vocabulary:
     def _is_count(self, before: str, word: str, after: str) -> bool:
         if before in COUNTERS and _STEP.fullmatch(word):
             return True
-        if before.lower() in IDENTIFIERS or not _SHORT_NUMBER.fullmatch(word):
+        if not self._keeps_counts or before.lower() in IDENTIFIERS or not _SHORT_NUMBER.fullmatch(word):
             return False
         neighbours = [one for one in (before, after) if one]
         return bool(neighbours) and all(map(self._is_known, neighbours))

@@ -187,7 +187,7 @@ class RemoteRun:
                 )
             elif place.host.kept_images:
                 self._log.log(
-                    f"full logs, names, local tensors and real images stay on {place.host.target}, in "
+                    f"full logs, private files and real images stay on {place.host.target}, in "
                     f"{place.folder}/run; --real-images fetches them"
                 )
 

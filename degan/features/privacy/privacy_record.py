@@ -18,7 +18,7 @@ Receipt = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{1,64}\Z")]
 
 
 class UnitCounts(msgspec.Struct, frozen=True, kw_only=True):
-    """The units of a training set.
+    """The units of a training set. In a copy from its host, all counts are 0.
 
     Attributes:
         is_patient: whether patients are named. Otherwise a unit is an image or a volume.
@@ -39,6 +39,8 @@ class UnitCounts(msgspec.Struct, frozen=True, kw_only=True):
         return "patient" if self.is_patient else "image"
 
     def __str__(self) -> str:
+        if not self.images:
+            return "each patient" if self.is_patient else "each image or volume"
         if self.is_patient:
             text = f"each of {self.units:,} patients with {self.images:,} images"
             text += f"; each of the {self.unnamed:,} images without a patient counts as one" if self.unnamed else ""

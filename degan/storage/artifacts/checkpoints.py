@@ -45,7 +45,7 @@ from degan.storage.runs.disk import Disk, in_blocks
 from degan.storage.runs.folder import INTERIM_KEY, REGROUPED
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
-from degan.storage.runs.provenance import undigested
+from degan.storage.runs.provenance import MODEL_ONLY_KEY, undigested
 from degan.storage.runs.ranking import Rank
 from degan.training.frozen import digest_of, frozen_parameters
 from degan.training.names import CLASSIFIER
@@ -477,6 +477,11 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
     Raises:
         UsageError: names the key that differs.
     """
+    if MODEL_ONLY_KEY in checkpoint.values:
+        raise UsageError(
+            f"{where} has only the joint model, because the rest stays on its host; resume the run on its hosts, or "
+            "first fetch all of it with degan collect --real-images"
+        )
     study = agreed.get(STUDY)
     if studies.study_of_run(checkpoint.agreed.get(STUDY), study) != study:
         raise UsageError(

@@ -54,6 +54,8 @@ Unit = Literal["patient", "image"]
 RunUnit = Literal["patient", "image", "mixed", "unknown"]
 # The key of the weights' digest in the values of a checkpoint that holds a board's model.
 WEIGHTS_KEY = "weights"
+# In a checkpoint's values: it is a copy from a protected site, and lacks that site's own state.
+MODEL_ONLY_KEY = "is_model_only"
 
 
 class Model(msgspec.Struct, frozen=True):

@@ -121,18 +121,18 @@ def test_a_damaged_checkpoint_gets_no_new_checksum(site, tmp_path):
         read(tmp_path / "other/run/w0/checkpoints/000005")
 
 
-@pytest.mark.parametrize(("overrides", "is_fetched"), [([], True), (["data.root=/scans"], False)])
-def test_a_scripts_outputs_leave_a_host_without_own_data(tmp_path, monkeypatch, overrides, is_fetched):
+@pytest.mark.parametrize("is_fetched", [False, True])
+def test_a_scripts_outputs_leave_a_host_only_on_request(tmp_path, monkeypatch, is_fetched):
     monkeypatch.setattr(agent, "HOME", tmp_path)
     (result := tmp_path / "home/run/w0/out/.result").parent.mkdir(parents=True)
     result.touch()
     (tmp_path / "train.py").touch()
-    settings = degan.settings.load(None, ["run.steps=1", *overrides], code=f"{tmp_path}/train.py:script")
+    settings = degan.settings.load(None, ["run.steps=1"], code=f"{tmp_path}/train.py:script")
     (tmp_path / "home/experiment.yaml").write_text(degan.settings.dump(settings))
-    assert bool(export.choose(tmp_path / "home/run", export.site_of(tmp_path / "home/run"))) == is_fetched
+    assert bool(export.choose(tmp_path / "home/run", export.site_of(tmp_path / "home/run", is_fetched))) == is_fetched
 
     with open(os.devnull, "wb") as file:
-        kept = agent._pack(str(tmp_path / "home/run"), file.fileno())["kept"]
+        kept = agent._pack(str(tmp_path / "home/run"), file.fileno(), real_images=is_fetched)["kept"]
     agent.end(str(tmp_path / "home"), is_done=True, kept=kept)
     assert result.exists() != is_fetched
 

@@ -311,7 +311,7 @@ pathlib.Path("result.txt").write_text(worker)
 def test_a_script_on_hosts_keeps_its_output_and_its_files(sshds, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     (tmp_path / "experiment.yaml").write_text("name: hosts-e\nrun: {steps: 2}\n")
-    one = Launch(sshds, tmp_path, "--script", "train.py", file="experiment.yaml")
+    one = Launch(sshds, tmp_path, "--script", "train.py", "--real-images", file="experiment.yaml")
     assert one.end() == 0, one.text
     for worker in range(3):
         log = (tmp_path / "run" / f"w{worker}" / "log.txt").read_text()
