@@ -109,13 +109,12 @@ def evaluate(arguments: argparse.Namespace) -> int:
         if arguments.mean:
             all_saved.append(saved)
         else:
-            _print_metrics(f"w{worker}", worker, saved.step, setup.measure(saved), arguments.json)
+            _print_metrics(f"w{worker}", worker, saved.step, setup.measure(saved), arguments.json, setup.is_test)
     for (root, _), setup in setups.items() if arguments.mean else ():
         mean, distance = Saved.mean(all_saved)
         label = f"mean at {root}" if len(setups) > 1 else "mean"
-        _print_metrics(
-            label, label, mean.step, [*setup.measure(mean), Metric("distance_to_mean", distance, 0.0)], arguments.json
-        )
+        metrics = [*setup.measure(mean), Metric("distance_to_mean", distance, 0.0)]
+        _print_metrics(label, label, mean.step, metrics, arguments.json, setup.is_test)
     return 0
 
 
@@ -137,7 +136,7 @@ def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Names
     setup = _EvaluationSetup(file, settings, saved, arguments)
     setup.check(saved)
     setup.announce()
-    _print_metrics(file.name, saved.worker, saved.step, setup.measure(saved), arguments.json)
+    _print_metrics(file.name, saved.worker, saved.step, setup.measure(saved), arguments.json, setup.is_test)
     return 0
 
 
@@ -164,7 +163,7 @@ def _evaluate_full_fid(run: Path, overrides: list[str], arguments: argparse.Name
         raise UsageError(f"--full-fid needs grey or colour images, not samples of {saved.sample_shape}; leave it out")
     network = InceptionFeatures(arguments.inception, device)
 
-    settings, _, notes = evaluated_data.choose(run, settings, saved, "test", overrides)
+    settings, _, notes, _ = evaluated_data.choose(run, settings, saved, "test", overrides)
     train = load(settings.data, settings.image_size, "train")
     saved.check_data(settings, train.sample_shape, len(train.classes))
     if len(train) < 2 or len(sampler.classes) not in (0, len(train.classes)):
@@ -189,7 +188,9 @@ class _EvaluationSetup:
     """The data under one `data.root`, and its evaluator. Raises UsageError if the data cannot be used."""
 
     def __init__(self, run: Path, settings: degan.settings.Experiment, saved: Saved, arguments: argparse.Namespace):
-        settings, is_unseen, notes = evaluated_data.choose(run, settings, saved, arguments.part, arguments.set)
+        settings, is_unseen, notes, self.is_test = evaluated_data.choose(
+            run, settings, saved, arguments.part, arguments.set
+        )
         if settings.data.is_external and settings.classifier is not None and arguments.samples is None:
             settings = msgspec.structs.replace(
                 settings, run=msgspec.structs.replace(settings.run, evaluate_samples=None)
@@ -210,13 +211,19 @@ class _EvaluationSetup:
         for note in dict.fromkeys(self._notes):
             _warn(note)
 
+        if not self.is_test:
+            line = (
+                "this is no test: the model may have trained on these samples, and no list of all its samples is here"
+            )
+            print(line, file=sys.stderr if arguments.json else sys.stdout)
         if settings.data.is_external:
             cases = self._cases or Cases(source := load(settings.data, 4, "train"), np.arange(len(source)))
             line = f"measured on {_format_counts(cases)}: all parts of {settings.data.folder or 'your dataset'}"
             print(line, file=sys.stderr if arguments.json else sys.stdout)
         elif self._cases is not None and not arguments.json:
             where = f" of {settings.data.folder}" if settings.data.site_roots else ""
-            _warn(f"measured on {_format_counts(self._cases)}: the {arguments.part or 'test'} part{where}")
+            part = arguments.part or ("test" if self.is_test else "held-out")
+            _warn(f"measured on {_format_counts(self._cases)}: the {part} part{where}")
 
     def _select_cases(self, evaluator: TaskEvaluator, is_unseen: np.ndarray | None) -> Cases | None:
         cases = evaluator.valid if self._arguments.part == "valid" else evaluator.test
@@ -441,7 +448,7 @@ def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments
     else:
         mixtures = mixture_files.load_cell_mixtures(run)
     saved = Saved.load(run, arguments.worker, "mixture")
-    settings, _, notes = evaluated_data.choose(run, settings.at_site(arguments.worker or 0), saved, "test", ())
+    settings, _, notes, _ = evaluated_data.choose(run, settings.at_site(arguments.worker or 0), saved, "test", ())
     device = _select_device(settings, arguments)
     evaluator = create_evaluator(dataset, settings, arguments.inception, device)
     has_utility = _check_utility(settings, mixtures[0].settings)
@@ -463,7 +470,9 @@ def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments
     return 0
 
 
-def _print_metrics(label: str, worker: int | str, step: int, metrics: list[Any], is_json: bool) -> None:
+def _print_metrics(
+    label: str, worker: int | str, step: int, metrics: list[Any], is_json: bool, is_test: bool = True
+) -> None:
     """Print a line for each metric, with a remark if there are few test samples."""
     values = {metric.name: metric.value for metric in metrics}
     for sentence in likeness.summary({"metric": name, "value": value} for name, value in values.items()):
@@ -480,6 +489,8 @@ def _print_metrics(label: str, worker: int | str, step: int, metrics: list[Any],
             **as_fields(metric.name),
             **metric.details,
         }
+        if not is_test:
+            line["is_test"] = False
         if remark:
             line["remark"] = remark
         if metric.weights_sha256:

@@ -31,11 +31,13 @@ class EvaluationData(NamedTuple):
     Attributes:
         is_unseen: for external data, whether each sample is new to the run; None if all are, or if it is unknown.
         notes: warnings about the choice.
+        is_test: False if it may have training samples, because the run folder does not list them all.
     """
 
     settings: Experiment
     is_unseen: np.ndarray | None = None
     notes: tuple[str, ...] = ()
+    is_test: bool = True
 
 
 def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, overrides: Sequence[str]) -> EvaluationData:
@@ -98,9 +100,9 @@ def _choose_part(
     histories = [one for one in map(history.load_for_worker, folders) if one is not None and one.entries]
     if full_dataset.history is None or not histories:
         if part != "all" and settings.data.folder in (None, saved.settings.data.folder):
-            return EvaluationData(fitted)
+            return EvaluationData(fitted, is_test=False)
         unknown = "the run has no record of its training samples; if it has trained on these, add --part test"
-        return EvaluationData(external, None, (*notes, unknown))
+        return EvaluationData(external, None, (*notes, unknown), is_test=False)
 
     seen_before = set().union(*(one.trained for one in histories))
     contents = full_dataset.history.training_contents(len(full_dataset.read("train")))
@@ -116,7 +118,17 @@ def _choose_part(
     if not is_unseen.any():
         raise UsageError(f"data.root: the run has trained on all {len(contents):,} samples here; name other data")
     excluded = f"{(~is_unseen).sum():,} samples are left out, because the run has trained on them"
-    return EvaluationData(external, is_unseen, (*notes,) if is_unseen.all() else (*notes, excluded))
+    notes += () if is_unseen.all() else (excluded,)
+    return EvaluationData(external, is_unseen, notes, is_test=_has_all_records(run, saved))
+
+
+def _has_all_records(run: Path, saved: Saved) -> bool:
+    """Whether the folder lists the samples of every site behind a model, if it lists those of one."""
+    if saved.settings.splits_one_dataset:
+        return True
+    trainers = [saved.worker] if saved.description.training.is_alone else range(saved.settings.workers)
+    records = (history.load_for_worker(run / f"w{worker}") for worker in trainers)
+    return all(record is not None and record.entries for record in records)
 
 
 def _is_as_trained(summary: DatasetSummary, saved: Saved, records: Sequence[dict[str, Any]]) -> bool:

@@ -1,5 +1,6 @@
 """A joint model of sites with different ranges and classes says so, and scales each site's images as in training."""
 
+import json
 import shutil
 
 import numpy as np
@@ -76,6 +77,22 @@ def test_evaluate_names_a_new_class_in_the_data_of_the_training(photos, tmp_path
         save(root / part / "new/0.png", noise(seed, 8, 8))
     assert evaluate.main([str(run)]) == 0
     assert "2 samples of classes that the model does not know" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("listed", [(0, 1), (0,), ()])
+def test_new_data_is_a_test_only_with_every_sites_list_of_samples(sites, listed, tmp_path, capsys):
+    run = shutil.copytree(sites / "run", tmp_path / "run")
+    for worker in {0, 1} - set(listed):
+        (run / f"w{worker}/samples.json").unlink()
+    for seed in (8, 9):
+        save(tmp_path / "east" / "ab"[seed % 2] / f"{seed}.png", noise(seed, 8, 8, top=65535, dtype=np.uint16))
+
+    words = [str(run), "--worker", "0", "--set", f"data.root={tmp_path / 'east'}"]
+    assert evaluate.main(words) == 0
+    assert ("is no test" in capsys.readouterr().out) == (len(listed) < 2)
+    assert evaluate.main([*words, "--json"]) == 0
+    marks = {json.loads(line).get("is_test", True) for line in capsys.readouterr().out.splitlines()}
+    assert marks == {len(listed) == 2}
 
 
 def test_ct_in_another_unit_is_named(predicted, tmp_path):
