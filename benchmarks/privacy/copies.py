@@ -22,7 +22,6 @@ from torchvision.transforms import functional as T
 from benchmarks.support.table import markdown
 from degan.data.base import ImageSource
 from degan.metrics.copies import CERTAIN_SCORE, SourceCheck
-from degan.models.class_statistics import MEAN_SIDE
 from degan.training.class_means import NOISE_STD
 
 SIDE = 32
@@ -79,8 +78,8 @@ def detection(source: ImageSource, images: int, new: int, copies: int) -> dict[s
 
 
 def mean_auroc(source: ImageSource, patients: int, trials: int = 200) -> float:
-    """How well a noised mean tells its images from others, for an attacker who knows half of the source's images."""
-    images = F.adaptive_avg_pool2d(source.take(np.arange(len(source))), MEAN_SIDE).flatten(1).double()
+    """How well a noised mean colour tells its images from others, for an attacker who knows half of the source."""
+    images = F.adaptive_avg_pool2d(source.take(np.arange(len(source))), 1).flatten(1).double()
     known, private = images.tensor_split(2)
     private = private - known.mean(dim=0)
     # The likelihood ratio for Gaussian images.
@@ -102,7 +101,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--images", type=int, default=1000, help="of the training set")
     parser.add_argument("--new", type=int, default=1000, help="held-out images")
     parser.add_argument("--copies", type=int, default=100, help="of each kind")
-    parser.add_argument("--means", type=int, nargs="*", default=[10, 100, 450], help="the images of a class mean")
+    parser.add_argument("--means", type=int, nargs="*", default=[100, 450], help="the images of a class mean")
     options = parser.parse_args(argv)
     torch.set_num_threads(1)
     torch.manual_seed(0)

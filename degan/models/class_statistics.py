@@ -7,8 +7,8 @@ averaged over the sites do not put it back, and the samples of a class get the c
     calibrated   for sampling: one pass per class over such a batch gives that class its statistics in every layer
 
 Between two exchanges each site also pulls the shared weights towards the hues and sizes of its own classes, and the
-averaged weights match no site's. So a generator that sees real images keeps a second statistic, the mean image of each
-class at low resolution (`track_means`), and `calibrated_copy` shifts the samples of a class to it. This statistic is a
+averaged weights match no site's. So a generator that sees real images keeps a second statistic, the mean colour of each
+class (`track_means`), and `calibrated_copy` shifts the samples of a class to it. This statistic is a
 weighted sum of the sites' fixed means (`degan.training.class_means`), so observing it repeatedly reveals nothing more.
 
 Both statistics are linear in the batches, so every mode that averages running statistics combines them correctly. The
@@ -37,6 +37,8 @@ MEAN_SIDE = 16
 MOMENTUM = 1e-3
 # Below this count of a class, half precision on the wire underflows its mean image.
 MIN_COUNT = 1e-5
+# A stored mean that varies less over 4 x 4 blocks is a colour, up to the rounding on the wire. Any other is an image.
+MAX_COLOUR_STD = 0.004
 # Samples in the pass that calibrates one class. Changing this would change the samples of existing runs.
 CALIBRATION_SAMPLES = 256
 
@@ -56,7 +58,7 @@ def track_means(generator: nn.Module, sample_shape: tuple[int, ...], classes: in
 
 @torch.no_grad()
 def record_means(generator: nn.Module, means: torch.Tensor, is_known: torch.Tensor, labels: torch.Tensor) -> None:
-    """Add a site's mean images, weighted by their class frequencies in a batch. The batch's images must not be used.
+    """Add a site's means, weighted by their class frequencies in a batch. The batch's images must not be used.
 
     Args:
         means: (classes, channels, height, width), like the buffer.
@@ -138,7 +140,10 @@ def _calibrate_means(network: nn.Module, latent: int) -> None:
         labels = torch.full((len(latents),), label, device=sums.device)
         samples = run_in_batches(_coarse(network), latents, labels, 64)
         sample_mean = F.adaptive_avg_pool2d(samples.mean(dim=0), (sums.shape[2], sums.shape[3]))
-        shifts[label] = sums[label] / counts[label] - sample_mean
+        mean = sums[label] / counts[label]
+        if F.adaptive_avg_pool2d(mean, 4).std(dim=(1, 2)).max() < MAX_COLOUR_STD:
+            sample_mean = sample_mean.mean(dim=(1, 2), keepdim=True)
+        shifts[label] = mean - sample_mean
     network.register_buffer("class_image_shifts", shifts)
     # This copy is what an export holds, and it no longer needs the sites' sums.
     sums.zero_()

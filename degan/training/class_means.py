@@ -1,6 +1,10 @@
-"""The mean image of each class at a site, computed so that it can be shared.
+"""The mean colour of each class at a site, computed so that it can be shared.
 
-    images -> low resolution, each once -> the mean of each patient -> the mean of the patients -> plus noise
+    images -> each once -> the mean colour of each patient -> the mean of the patients -> plus noise
+
+A mean of n patients in d dimensions separates its members from others by up to sqrt(d / n) standard deviations. With
+three channels and 100 patients that is an AUROC below 0.55, even without the noise. A whole mean image would need
+thousands of patients.
 
 | a single image could be recovered from | countermeasure |
 | --- | --- |
@@ -23,8 +27,8 @@ import torch.nn.functional as F
 from degan.data.base import batch_size_for, sha256_of
 from degan.data.shard import Shard
 
-# A mean of ten shows who took part. A class without a mean is generated without the shift, which costs little.
-MIN_PATIENTS = 100
+# For up to `CHANNELS` channels, and in proportion for more. A class without a mean gets no shift.
+MIN_PATIENTS, CHANNELS = 100, 3
 # The standard deviation of the noise on the sum over the patients; a pixel is in [-1, 1].
 NOISE_STD = 3.0
 # The maximum number of images read per class, and the batch size for reading them.
@@ -37,7 +41,7 @@ class ClassMeans(NamedTuple):
     """The means of one site.
 
     Attributes:
-        images: float32 (classes, channels, height, width); zeros for a class without a mean.
+        images: float32 (classes, channels, height, width), each of one colour; zeros for a class without a mean.
         is_known: whether each class has a mean, bool (classes,).
     """
 
@@ -53,7 +57,7 @@ class ClassMeans(NamedTuple):
             indices = _subsample(np.flatnonzero(labels == label), groups)
             mean = _noised_mean(_read(shard, indices, (like.shape[2], like.shape[3])), groups[indices])
             if mean is not None:
-                images[label] = (mean + mean.flip(-1)) / 2 if shard.flips else mean
+                images[label] = mean
                 is_known[label] = True
         return cls(images.to(like.device), is_known.to(like.device))
 
@@ -89,20 +93,20 @@ def _read(shard: Shard, indices: np.ndarray, size: tuple[int, int]) -> torch.Ten
 
 
 def _noised_mean(images: torch.Tensor, groups: np.ndarray) -> torch.Tensor | None:
-    """The mean over the patients of these images, with noise; None if there are too few patients."""
+    """The mean colour of these images' patients, (channels, 1, 1), with noise; None if there are too few."""
     # Rounded, so that another CPU computes the same digests; the offset avoids the ties of a mean of grey levels.
     levels = (images * 127.5 + 127.53).round().to(torch.int16).numpy()
     distinct = {sha256_of([level]): number for number, level in enumerate(levels)}
     patients: dict[int, list[str]] = defaultdict(list)
     for digest in sorted(distinct):
         patients[int(groups[distinct[digest]])].append(digest)
-    if len(patients) < MIN_PATIENTS:
+    if len(patients) < MIN_PATIENTS * max(1, images.shape[1] / CHANNELS):
         return None
 
     # Sorted by content, so that the mean depends on neither the order of the files nor the patients' numbers.
     patient_digests = sorted(patients.values())
-    total = torch.stack([images[[distinct[digest] for digest in group]].mean(dim=0) for group in patient_digests]).sum(
-        dim=0
-    )
+    colours = images.mean(dim=(2, 3), keepdim=True)
+    means = [colours[[distinct[digest] for digest in group]].mean(dim=0) for group in patient_digests]
+    total = torch.stack(means).sum(dim=0)
     random = np.random.default_rng(int(sha256_of([repr(patient_digests).encode()]), 16))
     return (total + NOISE_STD * torch.from_numpy(random.standard_normal(total.shape, np.float32))) / len(patients)

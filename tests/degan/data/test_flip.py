@@ -9,7 +9,6 @@ from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.datasets import load
 from degan.errors import UsageError
-from degan.training.class_means import ClassMeans
 from degan.training.encoder import Encoder
 
 
@@ -32,13 +31,11 @@ def test_half_of_the_images_are_mirrored_and_a_resume_mirrors_the_same():
     assert len(set(choices)) == 3 and not degan.settings.load("smoke").data.flip
 
 
-def test_the_latents_and_the_mean_image_are_those_of_the_mirrored_data():
+def test_the_latents_are_those_of_the_mirrored_data():
     shard = shard_of(True)
     noise = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
     latents = Encoder(shard, (1, 8, 8), 4, 1, torch.device("cpu"))(shard.next_batch().samples, None, noise)
     assert latents.mean(0).abs().max() < 0.3 and (latents.std(0) - 1).abs().max() < 0.2
-    mean = ClassMeans.of(shard, torch.zeros(1, 1, 4, 4)).images
-    assert torch.equal(mean, mean.flip(3))
 
 
 @pytest.mark.parametrize("overrides", [["model=null", "classifier.name=mlp"], ["data.name=gaussian-ring"]])

@@ -1,4 +1,4 @@
-"""No single image follows from the mean images that leave a site."""
+"""No single image follows from the mean colours that leave a site."""
 
 import numpy as np
 import pytest
@@ -16,7 +16,7 @@ from tests.degan.modes.test_unequal_classes import CPU, RECIPE, experiment
 LIKE = torch.zeros(2, 1, 16, 16)
 # Each pixel of 16 x 16 twice in both directions.
 PIXELS = np.random.default_rng(0).integers(0, 256, (1200, 1, 16, 16), np.uint8).repeat(2, 2).repeat(2, 3)
-SMALL = torch.from_numpy(PIXELS[:, :, ::2, ::2] / 127.5 - 1).float()
+COLOURS = torch.from_numpy(PIXELS / 127.5 - 1).float().mean(dim=(1, 2, 3))
 
 
 def shard_of(numbers, labels=None, patients=None):
@@ -65,22 +65,26 @@ def test_a_mean_needs_a_hundred_patients(numbers, patients, is_known):
 def test_every_patient_weighs_the_same(monkeypatch):
     monkeypatch.setattr(class_means, "NOISE_STD", 0.0)
     means = ClassMeans.of(shard_of(range(104), patients=[0] * 5 + list(range(1, 100))), LIKE)
-    assert torch.allclose(means.images[0], (SMALL[:5].mean(dim=0) + SMALL[5:104].sum(dim=0)) / 100, atol=1e-6)
+    assert torch.allclose(means.images[0], (COLOURS[:5].mean() + COLOURS[5:104].sum()) / 100, atol=1e-6)
 
 
-@pytest.mark.parametrize("count", [100, 300])
-def test_two_runs_that_differ_by_an_image_give_more_noise_than_image(count):
-    before, after = (ClassMeans.of(shard_of(range(n)), LIKE).images[0] for n in (count, count + 1))
-    guess = (count + 1) * after - count * before
-    assert float((guess - SMALL[count]).std()) == pytest.approx(3 * 2**0.5, rel=0.15)
-    assert float((before - SMALL[:count].mean(dim=0)).std()) == pytest.approx(3 / count, rel=0.15)
+def test_a_mean_has_noise_and_does_not_show_its_members():
+    images = torch.from_numpy(PIXELS[:, 0, ::2, ::2] / 127.5 - 1).float().flatten(1)
+    noises, wins = [], []
+    for start in range(0, 1000, 20):
+        members, others = images[start : start + 200].split(100)
+        mean = ClassMeans.of(shard_of(range(start, start + 100)), LIKE).images[0].flatten()
+        noises.append(100 * (mean.mean() - members.mean()))
+        wins.append(((members @ mean)[:, None] > others @ mean).float().mean())
+    assert float(torch.stack(wins).mean()) < 0.55
+    assert float(torch.stack(noises).std()) == pytest.approx(3, rel=0.25)
 
 
 def test_the_same_images_have_the_same_noise_unless_their_patients_differ():
     plain = ClassMeans.of(shard_of(range(102)), LIKE).images[0]
     assert torch.equal(ClassMeans.of(shard_of(range(101, -1, -1)), LIKE).images[0], plain)
     merged = ClassMeans.of(shard_of(range(102), patients=[0, *range(101)]), LIKE).images[0]
-    assert float((102 * plain - 101 * merged - SMALL[:2].mean(dim=0)).std()) > 1
+    assert float((102 * plain - 101 * merged - COLOURS[:2].mean()).abs().max()) > 0.1
 
 
 @pytest.mark.slow
@@ -116,3 +120,15 @@ def test_the_network_of_an_export_has_the_shifts_but_not_the_sums():
     exported = rebuild(pair.settings, (1, 32, 32), 2, stored).state_dict()
     assert stored["class_image_sums"].any() and exported["class_image_shifts"].any()
     assert not exported["class_image_sums"].any() and not exported["class_image_counts"].any()
+
+
+@pytest.mark.parametrize("is_colour", [True, False])
+def test_a_colour_keeps_the_shapes_of_the_samples_and_a_stored_image_replaces_their_mean(is_colour):
+    shard = shard_of(range(102))
+    pair = pair_on(shard)
+    sent(pair, shard, 1)
+    stored = pair.modules["generator"].state_dict()
+    if not is_colour:
+        stored["class_image_sums"][0] += 0.05 * torch.linspace(-1, 1, 16) * stored["class_image_counts"][0]
+    shift = rebuild(pair.settings, (1, 32, 32), 2, stored).state_dict()["class_image_shifts"][0]
+    assert shift.any() and (float(shift.std()) < 1e-6) == is_colour

@@ -25,7 +25,7 @@ ALL: Final = "all"
 CONTENTS = {
     "generator": "a generator, which can reproduce training images",
     "class_shares": "the share of each class in its batches",
-    "class_means": "one blurred mean image of each class",
+    "class_means": "the mean colour of each class",
 }
 
 Approval = Annotated[
