@@ -24,7 +24,8 @@ import numpy as np
 
 from peers import activity
 from peers.bus.interface import Bus
-from peers.bus.states import Vectors, fetch_state, post_state
+from peers.bus.parallel import ask_all
+from peers.bus.states import Vectors, fetch_state, post_state, state_layout
 from peers.errors import BusError, MessageError
 from peers.membership.lease import live_leases
 from peers.types import RoundQuery
@@ -89,6 +90,35 @@ class Board:
             if incarnation := self._bus.latest_incarnation(peer):
                 return self.fetch(peer, incarnation)
         return None
+
+
+class Noticeboard:
+    """A board of plain values, of which the newest post counts. It follows its worker through the incarnations."""
+
+    def __init__(self, name: str):
+        self._name = name
+        self._posts = 0
+
+    def _board(self, bus: Bus) -> Board:
+        board = Board(bus, self._name, state_layout(bytes(8), {}), kept=1)
+        board.posts = self._posts
+        return board
+
+    def post(self, bus: Bus, fields: dict[str, Any]) -> bool:
+        """Returns whether this worker's node has answered."""
+        board = self._board(bus)
+        self._posts += 1
+        with contextlib.suppress(BusError):
+            board.post(fields)
+            return True
+        return False
+
+    def read(self, bus: Bus) -> dict[int, dict[str, Any]]:
+        """The fields that the live peers have posted, unvalidated."""
+        board = self._board(bus)
+        peers = {peer: lease.incarnation for peer, lease in live_leases(bus).items() if peer != bus.worker}
+        posts = zip(peers, ask_all(lambda holder: board.read(*holder), peers.items()), strict=True)
+        return {peer: post.fields for peer, post in posts if post}
 
 
 def transfers(bus: Bus) -> dict[str, int]:

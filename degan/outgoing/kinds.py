@@ -139,9 +139,7 @@ def describe_buffers(settings: Experiment) -> list[str]:
             or getattr(network, "norm", "") == "batch"
         ),
         "the share of each class in its batches": settings.tracks_classes,
-        "one mean image, blurred by noise and at 16 x 16 pixels, of each class of 100 patients or more": (
-            settings.tracks_means
-        ),
+        "the mean colour, with noise, of each class of 100 patients or more": settings.tracks_means,
         "the vectors of the spectral norm": has_spectral_norm and not _is_local(settings, "discriminator"),
         "all buffers (own networks may have BatchNorm layers)": isinstance(network, models.AnyOwn | models.OwnScript),
     }
@@ -311,8 +309,8 @@ KINDS = (
     MessageKind(
         ("statistics", "state"),
         "buffers: the running statistics of BatchNorm, the vectors of the spectral norm, and with `class_statistics` "
-        "or a conditional mixture the share of each class in its batches; with `reconstruction` too, one mean image of "
-        "each class of 100 patients or more; a script's EMA",
+        "or a conditional mixture the share of each class in its batches; with `reconstruction` too, the mean colour "
+        "of each class of 100 patients or more; a script's EMA",
         "networks that have them; in some modes as a part of the weights",
         lambda settings: has_peers(settings) and bool(describe_buffers(settings)),
         WithNoise.EXACT,
@@ -514,7 +512,8 @@ KINDS = (
     MessageKind(
         ("run_folder",),
         "the run folder: checkpoints, logs, losses, metrics, class counts, the total of `sums`, generated images; of a "
-        "host's own data, without names and `keep_local` tensors",
+        "host's own data, without names and `keep_local` tensors; with an epsilon or a secure sum, only the joint "
+        "model, its images and the run's progress",
         "`degan hosts`, `degan collect`",
         never,
         reader=Audience.LAUNCHER,
@@ -522,7 +521,7 @@ KINDS = (
     MessageKind(
         ("real_images",),
         "files that may show real images, such as reals.png, nearest.png and reports",
-        "the same; with the split `own` only with `--real-images`",
+        "the same; of a host's own data only with `--real-images`",
         never,
         reader=Audience.LAUNCHER,
     ),

@@ -55,6 +55,22 @@ def _register_hook(torch: ModuleType) -> None:
     sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(note_step)
 
 
+class SteppedOptimisers(weakref.WeakSet[Any]):
+    """The optimisers that have stepped in the calling thread, until `close`."""
+
+    def __init__(self, torch: ModuleType):
+        super().__init__()
+        self._watchers = _thread.watchers
+        self._watchers.append(self)
+        _register_hook(torch)
+
+    def close(self) -> None:
+        self._watchers[:] = [one for one in self._watchers if one is not self]
+
+    def parameters(self) -> list[Any]:
+        return [one for optimiser in list(self) for group in optimiser.param_groups for one in group["params"]]
+
+
 class LoopCheck:
     """Watches the calling thread's loop. Call `before_mean` and `after_mean` in each round, and `close` at the end.
 
@@ -68,10 +84,7 @@ class LoopCheck:
         self, torch: ModuleType, averaged: Callable[[], Iterable[Any]], values: np.ndarray, is_synchronous: bool
     ):
         self._torch, self._averaged, self._is_synchronous = torch, averaged, is_synchronous
-        self._optimisers: weakref.WeakSet[Any] = weakref.WeakSet()
-        _thread.watchers.append(self._optimisers)
-        self._watchers = _thread.watchers
-        _register_hook(torch)
+        self._optimisers = SteppedOptimisers(torch)
         self._rounds = self._equal_rounds = 0
         self._suspect = ""
         self._before = self._own = _sample(values)
@@ -79,7 +92,7 @@ class LoopCheck:
         self._initial = None if weight is None else _sample(weight)
 
     def close(self) -> None:
-        self._watchers[:] = [one for one in self._watchers if one is not self._optimisers]
+        self._optimisers.close()
         self._rounds = LAST_CHECKED_ROUND + 1
 
     def before_mean(self, values: np.ndarray) -> None:

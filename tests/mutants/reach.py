@@ -114,11 +114,11 @@ MUTANTS = (
         AGREED,
     ),
     Mutant(
-        "a script sends checksums of its updates in a study",
+        "a script sends digests of its buffers in a study",
         "degan/features/script/outgoing.py",
         "_sends_updates(settings) and not is_site",
         "_sends_updates(settings)",
-        "tests/degan/features/script/test_declarations.py::test_a_site_of_a_study_sends_no_checksums",
+        "tests/degan/features/script/test_declarations.py::test_a_site_of_a_study_sends_no_digests_of_buffers",
     ),
     # --- the chosen worker is not the first ---
     Mutant("the final replica is the first", REPLICAS, "most_central(sketches)", "min(sketches)", OUTLIER),

@@ -1,5 +1,6 @@
 """`Averaging` begins from one worker's weights, and stops a loop in which the means are useless."""
 
+import copy
 import uuid
 from functools import partial
 
@@ -130,3 +131,39 @@ def train(worker, connect, make, is_seeded_alike=False, declares=False):
 def test_only_a_loop_that_wastes_the_means_is_refused(redis_url, options, refusal):
     for result in together(redis_url, 2, partial(train, **options)):
         assert result is None if refusal is None else refusal in str(result)
+
+
+@pytest.mark.parametrize(
+    ("updaters", "options"),
+    [
+        ({0}, {}),
+        ({1}, {"route": "all_reduce", "slack": 1}),
+        ({2}, {"parts": 2, "outer_momentum": 0.5}),
+        ({0, 1, 2}, {}),
+    ],
+    ids=str,
+)
+def test_an_untrained_ema_stays_out_of_a_trained_one(redis_url, updaters, options):
+    def work(worker, connect):
+        net = network(0)
+        ema, expected = copy.deepcopy(net), copy.deepcopy(net)
+        optimiser = torch.optim.SGD(net.parameters(), lr=0.03)
+        with connect(module=nn.ModuleList([net, ema]), **options) as mean:
+            for _ in range(12):
+                optimiser.zero_grad()
+                (net(torch.eye(8)) - worker**2).square().sum().backward()
+                optimiser.step()
+                for model in (ema, expected) if worker in updaters else ():
+                    for average, weight in zip(model.parameters(), net.parameters(), strict=True):
+                        average.data.lerp_(weight.data, 0.2)
+                mean.average()
+        return flat(ema), flat(expected)
+
+    emas, expected = zip(*together(redis_url, 3, work), strict=True)
+    if len(updaters) == 3:
+        for ema in emas:
+            torch.testing.assert_close(ema, sum(expected) / 3)
+        return
+    (updater,) = updaters
+    torch.testing.assert_close(emas[updater], expected[updater])
+    assert (emas[updater - 1] - emas[updater]).norm() < (flat(network(0)) - emas[updater]).norm() / 2

@@ -181,7 +181,7 @@ class Gate:
             return "model"
         if board in KIND_BOARDS or board == "finished":
             return board
-        if prefix in ("replica", outgoing_fields.UPDATES):
+        if prefix in ("replica", "initial", outgoing_fields.UPDATES):
             return prefix
         if board == "sums" and "total" in self._allowed:
             return "total"

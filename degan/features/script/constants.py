@@ -10,15 +10,15 @@ from degan.features.script.tensors import ScriptTensors
 from degan.training.frozen import digest_of
 from peers.wording import names
 
-# The digests must fit a header, so several buffers may have one together.
-MAX_GROUPS = 64
+# The digests, and the answers to all sites' blinded ones, must fit a message. So several buffers may have one together.
+MAX_GROUPS = 24
 
 
 class ConstantBuffers:
     """The saved buffers that are neither shared nor named in `keep_local`.
 
     Attributes:
-        digests: one for each group of buffers; "" if the first pass has changed the group.
+        digests: after the first pass, one for each group of buffers; "" if that pass has changed the group.
     """
 
     def __init__(self, tensors: ScriptTensors):
@@ -28,19 +28,23 @@ class ConstantBuffers:
         others = {*shared, *layout.counters, *tensors.frozen, *tensors.local}
         buffers = [name for name, one in tensors.now().items() if name not in others and not one.is_quantized]
         self._groups = [buffers[index::MAX_GROUPS] for index in range(min(len(buffers), MAX_GROUPS))]
+        self._before: list[str] = []
         self.digests: list[str] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._groups)
 
     def _compute_digests(self) -> list[str]:
         tensors = self._tensors.now()
         return [digest_of({name: tensors[name] for name in group}) for group in self._groups]
 
     def begin_first_pass(self) -> None:
-        self.digests = self._compute_digests()
+        self._before = self._compute_digests()
 
     def end_first_pass(self) -> None:
-        if not self.digests:
+        if not self._before:
             return
-        pairs = zip(self.digests, self._compute_digests(), strict=True)
+        pairs = zip(self._before, self._compute_digests(), strict=True)
         self.digests = [before if before == after else "" for before, after in pairs]
 
     def difference(self, peers: Mapping[int, Any]) -> str | None:

@@ -17,8 +17,8 @@ def _sends_updates(settings: Experiment) -> bool:
     return has_peers(settings) and not settings.has_noise and not settings.privacy.has_secure_sum
 
 
-def compares_checksums(settings: Experiment) -> bool:
-    """The digest of a small buffer, such as a site's class counts, would reveal it."""
+def sends_buffer_digests(settings: Experiment) -> bool:
+    """The digest of a small buffer, such as a site's class counts, would reveal it; sites compare them blindly."""
     is_site = settings.security.study is not None or bool(settings.seats)
     return _sends_updates(settings) and not is_site
 
@@ -29,15 +29,15 @@ class ScriptPolicy(OutgoingPolicy):
         replace(BY_NAME["final"], details=_describe_final),
         MessageKind(
             ("initial",),
-            "its script's initial weights, or those received from a peer, for the other workers",
+            "its script's initial weights, or those received from a peer, for the other workers; and whether its "
+            "constant buffers equal theirs",
             "a script",
             has_peers,
         ),
         MessageKind(
             (UPDATES,),
-            "which EMAs it never updates, and an EMA that only some workers update; outside a study also checksums of "
-            "its weights after its first passes, to notice equal seeds, and of its constant buffers outside "
-            "`keep_local`",
+            "which EMAs it never updates, and an EMA that only some workers update; checksums of its weights after its "
+            "first passes, to notice equal seeds; outside a study also of its constant buffers outside `keep_local`",
             "a script; not with noise or a secure sum",
             _sends_updates,
             WithNoise.WITHHELD,

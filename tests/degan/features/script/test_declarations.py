@@ -14,7 +14,7 @@ from degan.errors import UsageError
 from degan.features.script.averages import declare
 from degan.features.script.labels import label_facts, undeclared_label_facts
 from degan.features.script.optimisers import check_no_copies
-from degan.features.script.outgoing import compares_checksums
+from degan.features.script.outgoing import sends_buffer_digests
 from degan.settings import code_option
 from tests.degan.features.script.scripts import Sites
 
@@ -60,12 +60,12 @@ def test_the_classes_of_an_image_folder_are_compared_without_a_declaration(tmp_p
 
 
 @pytest.mark.parametrize("is_study", [False, True])
-def test_a_site_of_a_study_sends_no_checksums(tmp_path, is_study):
+def test_a_site_of_a_study_sends_no_digests_of_buffers(tmp_path, is_study):
     (tmp_path / "train.py").touch()
     peers = "{relay: 'rediss://localhost:1', seats: [a, b]}" if is_study else "2"
     code = code_option.as_script(f"{tmp_path}/train.py")
     settings = degan.settings.load(None, [f"peers={peers}", "run.steps=2"], code=code)
-    assert compares_checksums(settings) != is_study and uses_trained_averages(settings, outgoing_of(settings))
+    assert sends_buffer_digests(settings) != is_study and uses_trained_averages(settings, outgoing_of(settings))
 
 
 FOREIGN = """\

@@ -142,8 +142,13 @@ def test_workers_with_identical_updates_stop(sites, mode):  # noqa: F811
     assert "workers 0, 2 compute identical updates" in run.started[codes.index(2)].text.splitlines()[-1]
 
 
-def test_a_constant_buffer_that_is_not_shared_stops_a_worker_if_it_differs(sites):  # noqa: F811
-    run = stepping(sites, *IN_PARTS, inside="model.position.add_(1)")
+@pytest.mark.parametrize(
+    ("mode", "workers", "steps"),
+    [(IN_PARTS, 2, 12), (["mode.name=federated", "privacy.secure_sum=3"], 3, 1)],
+    ids=["digests", "blind"],
+)
+def test_a_constant_buffer_that_is_not_shared_stops_a_worker_if_it_differs(sites, mode, workers, steps):  # noqa: F811
+    run = stepping(sites, *mode, workers=workers, steps=steps, inside="model.position.add_(1)")
     buffers = """\
 model.register_buffer("position", torch.tensor(W))
 model.register_buffer("equal", torch.arange(8))
