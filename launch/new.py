@@ -96,13 +96,14 @@ def run(log: Log, **parsed: Any) -> int:
         _refuse_given(_experiment_options(arguments), "--algorithm writes no experiment")
         return write_algorithm(log)
 
-    options = _options_of(arguments)
+    earlier = _earlier_run(arguments)
+    options = _options_of(arguments, earlier)
     unplanned = _check(options, int(arguments.workers))
-    has_data = _has_data(options, log)
+    has_data = _has_data(options, log) if _needs_data(options, earlier) else False
     links: list[Link] = []
     speeds: list[float] = []
     if (
-        options.hosts
+        arguments.hosts
         and not arguments.no_measure
         and has_data
         and not (unplanned.has_epsilon or unplanned.is_discriminant)
@@ -116,18 +117,31 @@ def run(log: Log, **parsed: Any) -> int:
         log.show(f"inspecting the images in {options.data['root']}, and timing this machine; this can take a minute")
     plan = _survey(options, has_data, links, speeds)
     blocks = plan.blocks
-    if options.hosts:
+    has_secret = bool(options.hosts) and not unplanned.security.folder
+    if has_secret:
         blocks = with_defaults(blocks, {"security.secret": SECRET_FILE})
     text = experiment_text(blocks)
     # A run in this folder may still need the secret that it has.
-    if options.hosts and not os.path.lexists(SECRET_FILE):
+    if has_secret and not os.path.lexists(SECRET_FILE):
         _write(Path(SECRET_FILE), f"{new_secret()}\n", PRIVATE)
     _write(Path(SETTINGS), text)
-    _show(plan, split_hosts(arguments.hosts), log)
+    if earlier is not None:
+        changed = new_from.changed_lines(earlier, degan.settings.build(blocks))
+        plan = plan._replace(lines=[*plan.lines, *changed])
+    hosts = split_hosts(arguments.hosts) or [redis_urls.parse(url, "peers").host for url in options.hosts]
+    _show(plan, hosts, log)
     return 0
 
 
-def _options_of(arguments: Arguments) -> Options:
+def _earlier_run(arguments: Arguments) -> new_from.EarlierRun | None:
+    """Raises UsageError."""
+    if arguments.earlier is None:
+        _refuse_given(arguments.for_source, "there is no --from")
+        return None
+    return new_from.read(arguments.earlier, arguments.step, arguments.best)
+
+
+def _options_of(arguments: Arguments, earlier: new_from.EarlierRun | None) -> Options:
     """What the user has chosen, without the parser's defaults. Raises UsageError."""
     hosts = tuple(_url(host) for host in split_hosts(arguments.hosts))
     workers = None if isinstance(arguments.workers, DefaultInt) else arguments.workers
@@ -147,15 +161,10 @@ def _options_of(arguments: Arguments) -> Options:
     if arguments.kind and not (is_gan and data in ("folder", *KINDS)):
         raise UsageError("--kind: chooses a GAN's recipe for images, without --classify or --epsilon; leave it out")
     source = {"name": data} | ({} if arguments.root is None else {"root": arguments.root})
-    earlier = None
-    if arguments.earlier is None:
-        _refuse_given(arguments.for_source, "there is no --from")
-    else:
-        earlier = new_from.read(arguments.earlier, arguments.step, arguments.best)
     if earlier is not None and is_default and arguments.root is None:
-        if earlier.data is None:
+        if earlier.folder is None:
             raise UsageError(f"--from {earlier.path}: an export does not name its data; add --root DIR")
-        source = earlier.data
+        source = {}
     options = Options(
         name=_default_name() if arguments.name is None else arguments.name,
         data=source | parse_data_overrides(arguments.overrides),
@@ -197,8 +206,19 @@ def _check(options: Options, workers: int) -> Experiment:
 
 
 def _has_root(options: Options) -> bool:
-    """Whether the folder or file exists, or the archive that it lies in."""
-    return "root" in options.data and outer_path(expand(options.data["root"], "--root")).exists()
+    return _is_here(options.data.get("root"))
+
+
+def _is_here(root: object) -> bool:
+    """Whether this is one folder or file that exists, or lies in an archive that does."""
+    return isinstance(root, str) and outer_path(expand(root, "--root")).exists()
+
+
+def _needs_data(options: Options, earlier: new_from.EarlierRun | None) -> bool:
+    """False if the images are on other machines, as those of the earlier run were."""
+    if earlier is None or earlier.folder is None or not options.is_folder:
+        return True
+    return _has_root(options) or _is_here(earlier.settings.data.root)
 
 
 def _has_data(options: Options, log: Log) -> bool:
@@ -286,7 +306,10 @@ def _show(plan: Plan, hosts: Sequence[str], log: Log) -> None:
 
     log.show(f"{SETTINGS}: the experiment {settings.name}, with its settings explained")
     if hosts:
-        log.show(f"{SECRET_FILE}: the run's secret; copy both files to every host, and to nobody else")
+        if not settings.security.folder:
+            log.show(f"{SECRET_FILE}: the run's secret; copy both files to every host, and to nobody else")
+        if settings.init_from:
+            log.show(f"{settings.init_from}: one host must have it, and sends it to the others")
         log.show(f"check the hosts with: degan doctor {SETTINGS}")
         for number, host in enumerate(hosts):
             log.show(f"on {host}, in the folder with these files: degan worker {number}")

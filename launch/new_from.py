@@ -8,14 +8,14 @@ import msgspec
 from safetensors import SafetensorError, safe_open
 
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, without_passwords
 from degan.planning import template
 from degan.planning.inputs import Options
 from degan.settings import Experiment, recipes
-from degan.settings.dotted import Values
+from degan.settings.dotted import MISSING, Values, with_values
 from degan.settings.loading import FILE
+from degan.settings.minimal import differences
 from degan.settings.schema.base import kind_of
-from degan.settings.schema.data import FILE_SETTINGS, Data
 from degan.settings.schema.experiment import Kind
 from degan.settings.schema.models import Dcgan, Projected
 from degan.storage.runs import choice, ranking
@@ -25,25 +25,21 @@ from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_steps import homes_of, steps_in
 from degan.storage.runs.snapshots import FOLDER as SNAPSHOTS
 from degan.storage.runs.snapshots import snapshots_of
+from launch import new_changes
+from launch.new_text import to_flow_yaml
 
 # These can grow, or change only how the networks train.
 _FREE = ("image_size", "width", "class_gain", "class_gain_fades_after")
 _LISTED_STEPS = 20
-# What says which images a run reads.
-_DATA_KEYS = (
-    *("root", "download", "classes", "channels", "window", "plane", "extra_images", "label_map", "train_on_all"),
-    *("per_site", "fit", "aspect"),
-    *FILE_SETTINGS,
-)
 
 
 class EarlierRun(NamedTuple):
-    """The source of the weights. `data` is None for an export."""
+    """The source of the weights. An export has no `folder`, and only the settings of its networks."""
 
     path: str
     settings: Experiment
     channels: int | None
-    data: dict[str, Any] | None
+    folder: Path | None
 
 
 def read(path: str, step: int | None = None, is_best: bool = False) -> EarlierRun:
@@ -70,10 +66,7 @@ def read(path: str, step: int | None = None, is_best: bool = False) -> EarlierRu
         raise UsageError(f"--from {path}: these weights do not state their settings; name their run folder")
     settings = degan.settings.load(run / FILE, is_start=False)
     shape = read_object(file.parent / "manifest.json").get("values", {}).get("sample_shape", ())
-    default = Data(settings.data.name)
-    keys = [key for key in _DATA_KEYS if getattr(settings.data, key) != getattr(default, key)]
-    data = {key: msgspec.to_builtins(getattr(settings.data, key)) for key in ("name", *keys)}
-    return EarlierRun(path, settings, next(iter(shape), None), data)
+    return EarlierRun(path, settings, next(iter(shape), None), run)
 
 
 def _chosen_model(run: Path, step: int | None) -> Path:
@@ -127,24 +120,35 @@ def with_networks(options: Options, earlier: EarlierRun) -> Options:
             f"--size {size}: {earlier.path} has {model.image_size} pixels, and cannot shrink; leave it out"
         )
 
-    fixed: Values = {"init_from": earlier.path}
-    if options.data == earlier.data and not earlier.settings.conditional:
-        fixed["conditional"] = False
+    if size > model.image_size or earlier.folder is None:
+        template.check_size(size, kind)
+
+    if earlier.folder is None:
+        options = _with_geometry(options, earlier.settings)
+    else:
+        options = new_changes.applied(options, earlier.settings, earlier.folder)
     data = options.data
-    if options.is_folder and earlier.channels == 3:
+    if options.is_folder and earlier.channels == 3 and (earlier.folder is None or "images" in options.changes):
         # Else grey images would get another last layer.
         data = {"channels": 3} | data
-    if earlier.settings.data.flip:
-        data = {"flip": True} | data
-    if options.is_folder and earlier.settings.data.fit != "crop":
-        # The networks have learnt this geometry.
-        data = {"fit": earlier.settings.data.fit} | data
     options = msgspec.structs.replace(options, kind=kind, size=size, width=model.width, data=data)
 
+    fixed: Values = {"init_from": earlier.path}
+    if options.base is not None:
+        base = with_values(options.base, {"model.image_size": size, "model.width": model.width})
+        options = msgspec.structs.replace(options, base=base)
     fixed |= _kept_networks(options, kind, earlier.settings, model)
     if size > model.image_size:
         fixed |= _larger_networks(model, size)
     return msgspec.structs.replace(options, fixed=fixed)
+
+
+def _with_geometry(options: Options, earlier: Experiment) -> Options:
+    """An export's networks have learnt these flips and this shape."""
+    data: Values = {"flip": True} if earlier.data.flip else {}
+    if options.is_folder and earlier.data.fit != "crop":
+        data["fit"] = earlier.data.fit
+    return msgspec.structs.replace(options, data=data | options.data)
 
 
 def _kept_networks(options: Options, kind: Kind, earlier: Experiment, model: Dcgan | Projected) -> Values:
@@ -174,3 +178,16 @@ def _larger_networks(model: Dcgan | Projected, size: int) -> Values:
         for key, value in recipes.ONE_STAGE.get(size, {}).items():
             values[key] = max(value, earlier.get(key, 0))
     return values
+
+
+def changed_lines(earlier: EarlierRun, settings: Experiment) -> list[str]:
+    """Every setting that differs from the earlier run's; of an export, from those of its networks."""
+    changed = differences(earlier.settings, settings)
+    if earlier.folder is None:
+        changed = {key: pair for key, pair in changed.items() if key.partition(".")[0] in ("model", "conditional")}
+
+    def shown(value: Any) -> str:
+        return "(none)" if value is MISSING else without_passwords(to_flow_yaml(value))
+
+    lines = [f"  {key}: {shown(old)} -> {shown(new)}" for key, (old, new) in changed.items()]
+    return [f"changes from {earlier.path}:", *lines] if lines else []

@@ -151,10 +151,10 @@ def _lines(block: msgspec.Struct, given: Mapping[str, Any], shown: Collection[st
                 yield from _lines(value, given[key], inner, "  ")
             elif inner:
                 used = {name: one for name, one in msgspec.to_builtins(value).items() if name in inner}
-                yield f"#{key}: {_to_flow_yaml(used)}"
+                yield f"#{key}: {to_flow_yaml(used)}"
         elif key in given or key in shown:
             mark = "" if key in given else "#"
-            setting = f"{indent}{mark}{key}: {_to_flow_yaml(given.get(key, msgspec.to_builtins(value)))}"
+            setting = f"{indent}{mark}{key}: {to_flow_yaml(given.get(key, msgspec.to_builtins(value)))}"
             choices = _choices(type_info(field.type))
             parts = [
                 COMMENTS.get(key),
@@ -164,7 +164,7 @@ def _lines(block: msgspec.Struct, given: Mapping[str, Any], shown: Collection[st
             yield f"{setting.ljust(COMMENT_COLUMN)}  # {comment}" if comment else setting
 
 
-def _to_flow_yaml(value: Any) -> str:
+def to_flow_yaml(value: Any) -> str:
     """Format a value as one line of YAML, or as JSON if the loader would misread the YAML (such as 1e3)."""
     text = yaml.safe_dump(value, default_flow_style=True, sort_keys=False, width=10_000)
     text = text.removesuffix("...\n").strip()

@@ -19,6 +19,7 @@ class Draft:
 
     Attributes:
         found: the dataset; None if it is not on this machine.
+        open_keys: the only settings that `set` changes; None for all.
     """
 
     options: Options
@@ -29,9 +30,12 @@ class Draft:
     lines: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    open_keys: frozenset[str] | None = None
 
     def set(self, values: Values) -> Draft:
         """A copy with these settings, except for those that the user has given."""
+        if self.open_keys is not None:
+            values = {key: value for key, value in values.items() if key in self.open_keys}
         given = {f"data.{key}": value for key, value in self.options.data.items()}
         return dataclasses.replace(self, blocks=with_values(self.blocks, values | given | self.options.fixed))
 

@@ -1,7 +1,7 @@
 """A plan, and what it is made from: the user's options, the dataset and the machine."""
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import msgspec
 
@@ -13,6 +13,9 @@ MINUTES = 10.0
 # The survey's lines of progress begin with it; its last line is the plan.
 PROGRESS_PREFIX = "data: "
 
+# What an option changes of an earlier run; `degan.planning.warm_start` has what follows from each.
+Change = Literal["images", "labels", "classes", "fit", "size", "time", "device", "hosts"]
+
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The options of `degan new`. None leaves a choice to the plan.
@@ -22,6 +25,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         hosts: the Redis URL of each worker; empty for workers on this machine.
         width: the least width of the generator, which `--from` has trained.
         fixed: the settings that `--from` dictates, by dotted key.
+        base, changes: the file of the run that `--from` names, with the options applied; and what these change.
     """
 
     name: str
@@ -37,6 +41,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     device: str | None = None
     width: int | None = None
     fixed: dict[str, Any] = {}
+    base: dict[str, Any] | None = None
+    changes: tuple[Change, ...] = ()
 
     @property
     def is_folder(self) -> bool:

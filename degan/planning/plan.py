@@ -5,9 +5,10 @@ workers (team) -> the file without data (template) -> size, width, batch (networ
 """
 
 from degan.errors import UsageError
-from degan.planning import exchange, length, networks, pretrained, summary, team, template
+from degan.planning import exchange, length, networks, pretrained, summary, team, template, warm_start
 from degan.planning.draft import Draft
 from degan.planning.inputs import Dataset, Machine, Options, Plan
+from degan.settings.schema.experiment import Kind
 from degan.settings.schema.models import RESNET
 
 
@@ -23,12 +24,25 @@ def plan(options: Options, dataset: Dataset | None, machine: Machine) -> Plan:
 
     workers = team.choose(options, dataset, machine, has_recipe=kind is not None)
     draft = Draft(options, dataset, machine, workers, template.blocks_for(options, workers.workers, kind))
+    draft = _from_earlier_run(draft, kind) if kind and options.base is not None else _from_template(draft, kind)
+    return Plan(draft.blocks, summary.lines(draft), [*warnings, *draft.warnings])
+
+
+def _from_template(draft: Draft, kind: Kind | None) -> Draft:
+    options, dataset = draft.options, draft.found
     draft = _with_data(draft) if dataset else _without_data(draft)
     if kind:
         draft = networks.fit(draft, kind)
     if dataset and options.epsilon is None:
         draft = pretrained.fit_classifier(draft) if draft.settings.is_discriminant else length.fit(exchange.fit(draft))
-    return Plan(draft.blocks, summary.lines(draft), [*warnings, *draft.warnings])
+    return draft
+
+
+def _from_earlier_run(draft: Draft, kind: Kind) -> Draft:
+    draft = warm_start.restricted(draft)
+    if draft.found and not {"images", "labels", "classes", "fit"}.isdisjoint(draft.options.changes):
+        draft = _with_data(draft)
+    return warm_start.fit(draft, kind)
 
 
 def _with_data(draft: Draft) -> Draft:

@@ -19,6 +19,9 @@ SIZES: dict[Kind, tuple[int, ...]] = {"drawings": (32, 64), "photos": (32, 64, 1
 
 def blocks_for(options: Options, workers: int, kind: Kind | None) -> Blocks:
     """The blocks for so many local workers, or for the hosts. Raises UsageError: a name or the size is unknown."""
+    if options.base is not None:
+        given = {f"data.{key}": value for key, value in options.data.items()}
+        return with_values(options.base, given | options.fixed)
     data = options.data["name"]
     needs_rounds = options.epsilon is not None or (options.classify and data not in POINT_DATASETS)
     mode = algorithms.canonical_name(options.mode or ("federated" if needs_rounds else "partial_exchange"), {})
@@ -49,17 +52,25 @@ def _gan(options: Options, mode: str, kind: Kind | None) -> Values:
         # scikit-learn's digits are few and small.
         return values | ({"model.width": 12} if data == "digits" else {})
 
-    if options.size not in (None, *SIZES[kind]):
-        sizes = " or ".join(map(str, SIZES[kind]))
-        raise UsageError(
-            f"--size {options.size}: the recipe for {kind} makes {sizes} pixels; take one, or another --kind"
-        )
+    check_size(options.size, kind)
     values |= {"recipe": kind, "model.name": recipes.MODELS[kind]}
     values |= options.fixed
-    if algorithms.mode_values(mode, {})["name"] == "partial_exchange":
-        # A paper has its own exchange.
-        values["recipe_exchange"] = EXCHANGES[kind] if mode == "partial_exchange" else "none"
-    return values
+    return values | exchange_of(mode, kind)
+
+
+def check_size(size: int | None, kind: Kind) -> None:
+    """Raises UsageError."""
+    if size not in (None, *SIZES[kind]):
+        sizes = " or ".join(map(str, SIZES[kind]))
+        raise UsageError(f"--size {size}: the recipe for {kind} makes {sizes} pixels; take one, or another --kind")
+
+
+def exchange_of(mode: str, kind: Kind) -> Values:
+    """The recipe's exchange, in a mode that has one."""
+    if algorithms.mode_values(mode, {})["name"] != "partial_exchange":
+        return {}
+    # A paper has its own exchange.
+    return {"recipe_exchange": EXCHANGES[kind] if mode == "partial_exchange" else "none"}
 
 
 def _classifier(data: str, mode: str) -> Values:
