@@ -5,7 +5,8 @@ worker of the same number. A smaller generator grows to fit (`degan.training.gro
 differs keeps its new random values.
 
 Classes are matched by name: each keeps its weights whatever its earlier label was, and a new class starts with random
-ones. Weights that `model.class_gain` scales are converted to this run's gain, so that the samples stay the same.
+ones. Either run may have no classes. Weights that `model.class_gain` scales are converted to this run's gain, so that
+the samples stay the same.
 
 Later starts need the same weights: workers compare them, and the verdict trains from them. So each worker keeps a copy,
 and from its first checkpoint on the earlier run may change or disappear.
@@ -18,11 +19,13 @@ from pathlib import Path
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
+from torch import nn
 
 from degan import user_code
 from degan.data.history import last_digest, run_of
 from degan.data.names import few
 from degan.errors import UsageError
+from degan.models.conditional import ConditionalGenerator, unwrapped
 from degan.settings.schema.data import RunData
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import class_gain, named_classes
@@ -35,6 +38,8 @@ from degan.training.learner import GradientLearner
 from degan.training.names import AVERAGE, GENERATOR
 from degan.training.protocol import State
 from degan.utils.spelling import short_list
+
+_CLASS_SHIFTS = "places.weight"
 
 
 def load(learner: GradientLearner, settings: Experiment, worker: int, class_names: Sequence[str] = ()) -> str:
@@ -64,6 +69,9 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
     for network, module in learner.modules.items():
         prefix = network if network != AVERAGE or any(name.startswith(f"{AVERAGE}.") for name in saved) else first
         loaded = {name: saved.get(f"{prefix}.{name}") for name in module.state_dict()}
+        if isinstance(module, ConditionalGenerator) and module.encoding is None and loaded[_CLASS_SHIFTS] is None:
+            # The earlier generator had no classes, so each class begins with its images.
+            loaded[_CLASS_SHIFTS] = torch.zeros_like(module.places.weight)
         compatible = {
             name: tensor
             for name, wanted in module.state_dict().items()
@@ -96,6 +104,16 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
 def needs_copy(settings: Experiment, worker: int, home: Path) -> bool:
     """Whether a new learner has weights of `init_from` that its worker's folder lacks. Raises as `load`."""
     return bool(settings.init_from) and copy_in(home) is None and _files(settings, worker) is not None
+
+
+def why_missing(settings: Experiment, worker: int) -> str:
+    """Why a worker finds no weights of `init_from` on its machine; "" if it does, or needs none."""
+    if settings.init_from:
+        try:
+            _files(settings, worker)
+        except UsageError as error:
+            return str(error)
+    return ""
 
 
 def _files(settings: Experiment, worker: int) -> tuple[Path, Path] | None:
@@ -132,6 +150,8 @@ def _read_matching_classes(
     """Read a file's tensors, matched to these class names; also returns a log clause. Raises UsageError."""
     first = next(iter(learner.trained_modules))
     saved = _read(file, first)
+    for network, module in learner.modules.items():
+        saved = _rewrapped(saved, module, f"{network}.")
     if file.parent.name == SNAPSHOTS and has_checkpoint(file.parent.parent):
         # The classes and their gain are those of the worker's checkpoints.
         file = locate(file.parent.parent)
@@ -162,6 +182,18 @@ def _read_matching_classes(
             saved[key] = tensor
     new = [name for name, label in zip(names, labels, strict=True) if label is None]
     return saved, "; classes are matched by name" + (f", and these start untrained: {few(new)}" if new else "")
+
+
+def _rewrapped(saved: State, module: nn.Module, prefix: str) -> State:
+    """The tensors under this network's names, if only one of the two runs wraps it for classes."""
+    inner = unwrapped(module).state_dict().keys()
+    plain, wrapped = prefix, f"{prefix}network."
+    wanted, other = (plain, wrapped) if unwrapped(module) is module else (wrapped, plain)
+    if any(wanted + name in saved for name in inner) or not any(other + name in saved for name in inner):
+        return saved
+    ours = {name: tensor for name, tensor in saved.items() if name.startswith(other)}
+    others = {name: tensor for name, tensor in saved.items() if not name.startswith(prefix)}
+    return others | {wanted + name.removeprefix(other): tensor for name, tensor in ours.items()}
 
 
 def _with_own_gain(saved: State, learner: GradientLearner, file: Path) -> State:

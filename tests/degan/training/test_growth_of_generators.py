@@ -7,7 +7,7 @@ from safetensors.torch import save_file
 
 import degan.settings
 from degan.errors import SettingsError, UsageError
-from degan.models.conditional import call_with_labels
+from degan.models.conditional import call_with_labels, unwrapped
 from degan.storage.runs import class_gain, named_classes
 from degan.training.build import build
 from tests.support.pretrained import RANDOM, random_resnet
@@ -148,3 +148,24 @@ def test_a_generator_does_not_shrink(tmp_path):
         pair_of(DRAWINGS | {"width": 1}, init_from=str(tmp_path))
     with pytest.raises(SettingsError, match="^model.grown_from: "):
         pair_of(DRAWINGS | {"grown_from": [32]})
+
+
+@pytest.mark.parametrize("model", [DRAWINGS, PHOTOS], ids=["drawings", "photos"])
+@pytest.mark.parametrize("change", [{}, LARGER], ids=["same", "larger"])
+def test_each_class_begins_with_the_images_of_a_generator_without_classes(tmp_path, model, change):
+    source = stored(tmp_path / "model.safetensors", model)
+    tuned = pair_of(model | change, "abc", init_from=str(tmp_path))
+    for network in NETWORKS:
+        found = samples(tuned, network, [0, 1, 2])
+        torch.testing.assert_close(found, enlarged(samples(source, network, []), found.shape[2:]), atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize("model", [DRAWINGS, PHOTOS], ids=["drawings", "photos"])
+@pytest.mark.parametrize(("before", "after"), [("ab", ""), ("", "ab")])
+def test_both_networks_keep_their_layers_between_classes_and_none(tmp_path, model, before, after):
+    source = stored(tmp_path / "model.safetensors", model, before)
+    tuned = pair_of(model, after, init_from=str(tmp_path))
+    for network, module in tuned.modules.items():
+        old, new = (unwrapped(one).state_dict() for one in (source.modules[network], module))
+        shared = old.keys() & new.keys()
+        assert shared in (old.keys(), new.keys()) and all(torch.equal(old[name], new[name]) for name in shared)
