@@ -30,9 +30,9 @@ IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".gif", ".webp", ".bmp", ".tif", ".ti
 GENERATED_IMAGE_GLOBS = (FAKES_GLOB, "wandb/*/files/media/images/*")
 # The order in which kinds are shown, from models to control messages. It allows nothing; other kinds come last.
 ORDER = """
-    part result masked card seed decline model offer bundle statistics asked swap pictures joiner initial updates ema
-    final validation best samples histogram sums masked_sums summary range digest losses metrics by_class report
-    verdict curves class_metrics lone_model lone_state tests progress hello lease round_start goodbye notice service
+    part result masked card seed decline model offer bundle statistics asked swap pictures joiner initial initial_model
+    updates ema final validation best samples histogram sums masked_sums summary range digest losses metrics by_class
+    report verdict curves class_metrics lone_model lone_state tests progress hello lease round_start goodbye notice service
     stats masked_stats stats_offer connection run_folder real_images
 """.split()  # noqa: SIM905
 

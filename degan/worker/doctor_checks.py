@@ -23,6 +23,7 @@ from degan.settings.schema.data import POINT_DATASETS
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.artifacts.learner_state import frozen_tensors, model_tensors
 from degan.training import build
+from degan.training.initial_weights import why_missing
 from degan.training.names import is_moment
 from degan.training.protocol import Learner
 from degan.worker import device_check, doctor_links
@@ -58,6 +59,9 @@ def check(settings: degan.settings.Experiment, file: str, out: Path, hosts: Sequ
         out: the run folder that will be used.
         hosts: each worker's host, if the links are measured over SSH; else they are those from here to the nodes.
     """
+    missing = why_missing(settings, 0) if isinstance(settings.peers, list) else ""
+    if missing:
+        settings = msgspec.structs.replace(settings, init_from=None)
     source, data = _check_data(settings)
     learner = _build_learner(settings, source)
     needs = assemble.needs(settings, learner)
@@ -65,6 +69,8 @@ def check(settings: degan.settings.Experiment, file: str, out: Path, hosts: Sequ
     networks = Finding("networks", OK, f"{learner.size:,} values{note}; a worker needs {needs}")
     device = device_check.finding(settings, source)
     findings = [_settings_finding(settings, file, bool(hosts)), data, networks, device]
+    if missing:
+        findings.append(Finding("initial model", WARN, missing.partition("; ")[0], "another host must have it"))
 
     links, problems = measure(hosts)
     nodes = _check_nodes(settings, needs, links)

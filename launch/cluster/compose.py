@@ -6,6 +6,7 @@
     experiment.secret        the run's secret
     redis.conf        with node.pem, the servers' files that follow from it
     project/          the user's code, if any
+    initial-model/    the model of `init_from`, if any
     runs/             the run folder
 
 Only its owner can read the folder, because two of the files are secrets.
@@ -18,8 +19,11 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 import degan.settings
 from degan.errors import UsageError
+from degan.outgoing import initial_model
 from degan.project import packing, remote_copy
 from degan.settings.security import new_secret
 from degan.utils.option_checks import check_not_overridden
@@ -64,6 +68,10 @@ def run(
     packed = packing.pack(code, experiment)
     if stored and not target.exists():
         experiment = manifests.prepare(stored, experiment)
+    model = initial_model.pack(experiment, stored, range(experiment.places))
+    if model is not None:
+        experiment = replace(experiment, init_from=model.path_in(f"/{initial_model.FOLDER}"))
+        mounts = [*mounts, f"./{initial_model.FOLDER}:/{initial_model.FOLDER}"]
     texts = files(experiment, new_secret(), mounts, gpus, user, packed.words(f"/{remote_copy.FOLDER}"))
     try:
         target.mkdir(mode=0o700, parents=True)
@@ -72,6 +80,8 @@ def run(
         (target / "degan.tar.gz").write_bytes(package.archive())
         if packed.files:
             remote_copy.write(target / remote_copy.FOLDER, packed.files)
+        if model is not None:
+            model.write(target / initial_model.FOLDER)
         # The containers may run as a different user than the folder's owner.
         (runs := target / "runs").mkdir()
         if stored:

@@ -13,8 +13,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
+from degan.outgoing import initial_model
 from degan.project import packing, remote_copy
 from degan.settings.security import new_secret
 from degan.utils.atomic import PRIVATE, write_atomically
@@ -124,6 +127,15 @@ def run(
     if stored and not target.exists():
         experiment = manifests.prepare(stored, experiment)
         write_atomically(stored / JOB_FILE, f"{resumed_as}\n")
+    model = _model_to_copy(experiment, stored, claims)
+    if model is not None:
+        # Another model makes another run; see `folder_of`.
+        digest = hashlib.sha256(b"".join(model.files.values())).hexdigest()[:8]
+        model_folder = target.with_name(f"{initial_model.FOLDER}-{digest}")
+        with os_errors(f"cannot write to {model_folder}", "choose another --out"):
+            model.write(model_folder)
+        experiment = replace(experiment, init_from=model.path_in(f"/runs/{model_folder.name}"))
+        print(f"first copy {model_folder} into the top folder of the volume {claims['/runs']}", file=sys.stderr)
     text = render_manifests(experiment, image, new_secret(), claims, gpus, packed, resources, resumed_as)
     manifests.write_new(target, text, PRIVATE)
     if stored:
@@ -137,6 +149,20 @@ def run(
     manifests.show_plan(packed)
     print(f"kubectl {'apply' if size_bytes <= MAX_APPLIED_BYTES else 'create'} -f {shlex.quote(str(target))}")
     return 0
+
+
+def _model_to_copy(
+    experiment: degan.settings.Experiment, stored: Path | None, claims: Mapping[str, str]
+) -> initial_model.InitialModel | None:
+    """The initial model, if only this machine has it. A Secret is too small for it. Raises UsageError."""
+    path = Path(experiment.init_from or "")
+    # A run that resumes has its own copy.
+    if stored or any(map(path.is_relative_to, claims)) or (path.is_absolute() and "/runs" not in claims):
+        return None
+    model = initial_model.pack(experiment, None, range(experiment.places))
+    if model is not None and "/runs" not in claims:
+        raise UsageError("init_from: the pods read the initial model from a volume; add --mount CLAIM:/runs")
+    return model
 
 
 def folder_of(

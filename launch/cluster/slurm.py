@@ -7,6 +7,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 import degan.settings
 from degan.errors import UsageError
 from degan.migrations.job_scripts import migrate_job_script
@@ -16,7 +18,7 @@ from degan.storage.runs.folder import SETTINGS, read_latest
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import Log
 from degan.utils.option_checks import check_not_overridden, no_effect
-from degan.utils.paths import run_folder
+from degan.utils.paths import expand, run_folder
 from launch import processes
 from launch.cluster import manifests, slurm_queue
 from launch.cluster.slurm_queue import JOB, OUTPUT, SCRIPT
@@ -88,6 +90,9 @@ def run(
     if any("\n" in word for word in (str(folder), *options)):
         raise UsageError("--out or --sbatch has a line break, which a job script cannot hold; remove it")
     packed = packing.pack(code, experiment, is_shared=True)
+    if packed.files and experiment.init_from:
+        # The job works in its copy of the project.
+        experiment = replace(experiment, init_from=str(expand(experiment.init_from, "init_from").absolute()))
     if resume:
         experiment = manifests.prepare(folder, experiment)
     # The workers' settings have the password of the nodes.

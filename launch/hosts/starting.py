@@ -1,7 +1,7 @@
 """Starts all workers of a run on hosts.
 
-compare the hosts' versions -> give each its workers' folders and its secrets -> start a Redis on each, and check
-that all can reach it -> send the settings with all URLs, and start the workers
+compare the hosts' versions -> give each its workers' folders, the initial model and its secrets -> start a Redis on
+each, and check that all can reach it -> send the settings with all URLs, and start the workers
 """
 
 import importlib.metadata
@@ -12,15 +12,18 @@ from msgspec.structs import replace
 
 import degan.settings
 from degan.errors import UsageError, without_passwords
+from degan.outgoing import initial_model
 from degan.project import remote_copy
 from degan.reports.text import byte_size
 from degan.settings import Experiment
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.security import NEWCOMER
+from degan.storage.runs.initial_weights import copy_in
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import Log
 from launch.hosts import encryption
 from launch.hosts.control import RemoteRun
+from launch.hosts.copies import upload_initial_model
 from launch.hosts.nodes import new_password, secrets_in
 from launch.hosts.places import Place
 from launch.hosts.plan import HostsPlan
@@ -134,6 +137,8 @@ def start(
     """Start the servers, and the workers with `settings`. Returns the lines on adding a machine by hand."""
     by_target = {place.host.target: place for place in remote.active}
     folders = {target: place.folder for target, place in by_target.items()}
+    paths = on_all(plan.unique_hosts, lambda host: _send_initial_model(plan, by_target[host.target]))
+    initial = {host.target: path for host, path in zip(plan.unique_hosts, paths, strict=True)}
     newcomer = {}
     if layers.has_key:
         newcomer = encryption.send_secrets(settings, plan.hosts, host_info, folders, layers.has_tls)
@@ -155,12 +160,19 @@ def start(
         # The launcher has its own secrets, and does not copy the file of a run by hand.
         secrets = secrets_in(place.folder) if layers.has_key else None
         security = replace(settings.security, folder=secrets, secret=None)
-        text = degan.settings.dump(replace(stored, bus=settings.bus, security=security))
+        text = degan.settings.dump(replace(stored, bus=settings.bus, security=security, init_from=initial[host.target]))
         place.ask("write_run", settings=text, code=plan.code_files)
         start_workers(plan, place)
 
     on_all(plan.unique_hosts, start_host)
     return instructions
+
+
+def _send_initial_model(plan: HostsPlan, place: Place) -> str | None:
+    """Returns the host's `init_from`. A path that this machine lacks stays, because a host may have it."""
+    has_copies = all(copy_in(plan.out / f"w{number}") for number in place.workers)
+    model = None if has_copies else initial_model.pack(plan.experiment, plan.out, place.workers)
+    return plan.experiment.init_from if model is None else upload_initial_model(place, model)
 
 
 def record(plan: HostsPlan, remote: RemoteRun, place: Place, words: Sequence[str] = ()) -> None:

@@ -8,6 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from degan.core.job import capacity, describe, faults, home, trackers
 from degan.core.job.console import Console
 from degan.core.job.hooks import Site
@@ -16,11 +18,12 @@ from degan.core.job.plan import Job, Plan
 from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.core.job.rehearse import rehearse
-from degan.core.runtime import run_values
+from degan.core.runtime import initial_model, run_values
 from degan.core.runtime.connect import directory_of
 from degan.core.runtime.final_model import StopRequestedError
 from degan.errors import UsageError
 from degan.settings import Experiment
+from degan.training.initial_weights import why_missing
 from peers.errors import AwayError, BusError, LeaseExpiredError, OtherValuesError, PeersError, SetupError
 from peers.membership.lifecycle import can_heal, heal
 from peers.membership.sides import History
@@ -82,8 +85,36 @@ class Incarnation:
         origin = self.origin._replace(data=None)
         return dataclasses.replace(self, settings=settings, origin=origin, may_take_over=False, taken=taken)
 
+    def _awaited_model(self) -> str:
+        """Why this machine lacks the initial model, if a peer may send it; else ""."""
+        settings = self.settings
+        if isinstance(settings.peers, int) or not settings.init_from:
+            return ""
+        return why_missing(settings, self.worker) if self.plan.outgoing.sends(initial_model.KIND) else ""
+
+    def _with_init_from(self, path: str | None) -> Incarnation:
+        settings = msgspec.structs.replace(self.settings, init_from=path)
+        return dataclasses.replace(self, settings=settings.of_run(self.folder).at_site(self.worker))
+
+    def with_initial_model(self) -> Incarnation:
+        """The same attempt, with a peer's initial model if this machine lacks it. Raises UsageError."""
+        if not (why := self._awaited_model()):
+            return self
+        self.console.log(f"initial weights: {self.settings.init_from} is not here; waiting for a worker that has them")
+        arguments = self.settings, self.worker, self.folder, self.plan.outgoing
+        path = initial_model.receive(*arguments, self.console.log, self.signals.check_cancelled)
+        if path is None:
+            raise UsageError(f"{why}; no other worker has sent it, and at least one must have it")
+        return self._with_init_from(path)
+
     def dry_run(self) -> None:
         """Check the settings, the data and the networks, and start nothing. Raises UsageError."""
+        if self._awaited_model():
+            self.console.log(
+                f"initial weights: {self.settings.init_from} is not here, so another worker must have them"
+            )
+            self._with_init_from(None).dry_run()
+            return
         settings = self.settings
         site = self._set_up()
         learner = site.workload.learner
@@ -100,7 +131,7 @@ class Incarnation:
 
     def run(self) -> int:
         """Work in this incarnation and those after it; returns the exit code. Raises as `live`."""
-        incarnation = self
+        incarnation = self.with_initial_model()
 
         def renew(error: PeersError) -> None:
             nonlocal incarnation

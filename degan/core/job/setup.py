@@ -17,6 +17,7 @@ from degan.core.job import sample_grids
 from degan.core.job.process import inherited
 from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.job.workload import Evaluation, ModeState, Workload
+from degan.core.runtime import initial_model
 from degan.core.runtime.context import Context
 from degan.core.runtime.run_values import INITIAL_WEIGHTS
 from degan.core.runtime.site_generator import CopyWatch, without_small_classes
@@ -26,7 +27,7 @@ from degan.data.base import Batch, Source
 from degan.data.contents import comparable
 from degan.data.data_set import Reader, reading_once
 from degan.data.dataset_summary import DatasetSummary
-from degan.data.history import History
+from degan.data.history import History, run_of
 from degan.data.pixels import WIDE_KINDS
 from degan.data.shard import Shard
 from degan.data.sharding import check_all_held, class_counts, split
@@ -36,11 +37,12 @@ from degan.metrics.copies import SourceCheck
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import create_evaluator, measure_utility
 from degan.metrics.metric import Metric, validation_metric
+from degan.outgoing.initial_model import InitialModel, pack
 from degan.outgoing.policy import Outgoing
 from degan.outgoing.site_files import SHARED_ONLY_KEY
 from degan.parsing.hook_names import HOOKS
 from degan.settings.across_sites import check_model_given
-from degan.settings.schema.data import Iid, Own
+from degan.settings.schema.data import Iid, Own, RunData
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.storage.artifacts import learner_state
@@ -284,7 +286,15 @@ class Setup(Workload):
 
     def context(self, log: Callable[[str], None]) -> Context:
         samples = comparable(self.found.contents) if self.settings.data.name == "own" else None
-        return super().context(log)._replace(evaluator=self.evaluator, shard=self.shard, samples=samples)
+        context = super().context(log)._replace(evaluator=self.evaluator, shard=self.shard, samples=samples)
+        return context._replace(pack_initial=self._pack_initial)
+
+    def _pack_initial(self) -> InitialModel | None:
+        data = self.settings.data
+        # The workers of a fork server have one disk.
+        if self.origin.data is not None or not self.outgoing.sends(initial_model.KIND):
+            return None
+        return pack(self.settings, run_of(Path(data.history)) if isinstance(data, RunData) and data.history else None)
 
     def begin_step(self, step: int, rate_share: float) -> None:
         optimiser = self.settings.optimiser

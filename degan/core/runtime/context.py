@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.requirements import Requirements
 from degan.data.shard import Shard
+from degan.outgoing.initial_model import InitialModel
 from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
@@ -39,6 +40,7 @@ class Context(NamedTuple):
         is_rejoining: whether this process has had an earlier incarnation.
         is_resumed: whether this worker has a checkpoint.
         has_taken_values: whether it has taken values from the run; see `degan.core.runtime.run_values`.
+        pack_initial: returns the initial model for the peers that lack it; None if there is nothing to send.
         samples: see `peers.membership.rendezvous.Policy`; only for a custom dataset, whose digest omits them.
     """
 
@@ -65,3 +67,4 @@ class Context(NamedTuple):
     is_resumed: bool = False
     has_taken_values: bool = False
     samples: tuple[str, str] | None = None
+    pack_initial: Callable[[], InitialModel | None] = lambda: None

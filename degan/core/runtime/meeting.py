@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from degan.core.runtime import initial_model
 from degan.core.runtime.connect import directory_of, fingerprint, node_addresses
 from degan.core.runtime.context import Context
 from degan.core.runtime.final_model import FinishWatch
@@ -88,6 +89,7 @@ class Meeting[Pattern: HasRoster](Lifecycle[Pattern]):
         has_join_states = may_replay or settings.mode.traits.all_reduces
         self._deletes_initial = has_join_states and 4 * context.learner.size > KEPT_INITIAL_BYTES
         self._workers = settings.max_workers
+        self._pack_initial = context.pack_initial
         summed = context.learner.summed
         self._sum = None if summed is None or summed.term is None else sum_of(context, bus, agreed, summed)
         if has_unchecked_range(agreed):
@@ -138,6 +140,12 @@ class Meeting[Pattern: HasRoster](Lifecycle[Pattern]):
         self._may_be_joined = settings.max_workers > 1
         if context.is_rejoining:
             self.rendezvous.awaits_links_until += REJOIN_TIMEOUTS * options.timeout_s
+
+    def meet(self, checkpoints: list[int], followed: dict[int, tuple[str, int]] | None = None) -> Start:
+        if (model := self._pack_initial()) is not None:
+            initial_model.offer(self._bus, model)
+            del model
+        return super().meet(checkpoints, followed)
 
     def _await_peers(self, checkpoints: list[int], followed: dict[int, tuple[str, int]]) -> Start:
         """Also raises as `SumOverSites.gather`."""

@@ -44,7 +44,9 @@ def precedence(settings: Experiment, is_resumed: bool) -> float:
 
 
 def explain(error: SetupError, settings: Experiment) -> str:
-    """The error's line, with the fix if the workers differ in the length of a run that can be extended."""
+    """The error's line, with the fix if the workers differ in their initial model, or in a length that can grow."""
+    if isinstance(error, DisagreementError) and error.ours.keys() == {INITIAL_WEIGHTS}:
+        return f"{error}; give all the same init_from, and let it name a checkpoint that only one host has"
     is_of_length = isinstance(error, DisagreementError) and not error.ours.keys().isdisjoint(extending.LIMITS)
     if not is_of_length or extending.why_fixed(settings):
         return str(error)

@@ -12,6 +12,7 @@ from degan.settings.schema.modes.federated import Federated
 WITH_SECURE_SUM = frozenset(
     {"masked", "card", "seed", "masked_sums", "model", "asked", "final", "samples", "range", "digest", "report"}
     | {"progress", "hello", "lease", "round_start", "goodbye", "notice", "connection", "initial", "decline"}
+    | {"initial_model"}
 )
 
 
