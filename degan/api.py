@@ -155,6 +155,7 @@ class Run:
         truncation: float = 1.0,
         interpolate: int | None = None,
         as_8_bits: bool = False,
+        keep_copies: bool = False,
         out: str | Path | None = None,
         worker: int | None = None,
         model: str | None = None,
@@ -174,6 +175,7 @@ class Run:
             interpolate: the number of samples on each path from one sample to another of its class. With `seeds`
                 or `latents`, the paths form one loop through these.
             as_8_bits: return uint8, also if the training images have more bits.
+            keep_copies: skip the check that replaces or leaves out copies of training images.
             out: also write the samples to this file or folder, like `--out`.
             worker: the worker whose model to use; None for the first that has one.
             model: which of the run's models to use, as `name` in `load`; None for the newest checkpoint.
@@ -186,13 +188,14 @@ class Run:
                 apply, `labels`, `class_names`, `seeds`, `window` and what else `latents=` needs to repeat the samples.
 
         Raises:
-            UsageError: the run has no generator, or an argument is out of range.
+            UsageError: the run has no generator, an argument is out of range, or copies cannot be removed.
             OSError: `out` cannot be written.
         """
         from degan.storage.artifacts.samples import as_arrays
         from degan.synthetic.drawing import StoredGenerator
         from degan.synthetic.options import PYTHON, DrawOptions, parse_seeds
         from degan.synthetic.output import SampleRequest, draw, write
+        from degan.synthetic.withholding import without_copies
 
         folder = Path(self.folder)
         options = DrawOptions(
@@ -206,6 +209,8 @@ class Run:
         sampler = sampler.with_options(options)
         only = None if label is None else sampler.label_of(str(label), log.warning, "label=")
         stream = draw(sampler, options, only)
+        if not keep_copies:
+            stream = without_copies(sampler, stream, options, only, None, log.warning)
         if out is None:
             if sampler.units_caveat:
                 log.warning("%s", sampler.units_caveat)

@@ -15,8 +15,7 @@ import degan.settings
 from degan import user_code
 from degan.errors import UsageError, os_errors
 from degan.settings.loading import FILE
-from degan.storage.runs import model_names, symptoms
-from degan.storage.runs.folder import read_run
+from degan.storage.runs import model_names
 from degan.synthetic.options import COMMAND, COUNT, PATH_COUNT, DrawOptions, parse_seeds
 from degan.utils import console, device_option
 from degan.utils.option_checks import DefaultInt, no_effect
@@ -65,8 +64,9 @@ def _parser() -> console.Parser:
     )
     parser.add_argument("--dataset", action="store_true", help="write one folder per class, and a dataset card")
     parser.add_argument(
-        "--drop-copies", action="store_true", help="replace near-copies of training images, as --dataset does"
+        "--drop-copies", action="store_true", help="replace all near-copies of training images, as --dataset does"
     )
+    parser.add_argument("--keep-copies", action="store_true", help="skip the check for copies of training images")
     parser.add_argument(
         "--set", action="append", default=[], metavar="data.root=DIR", help="where the training data is, for the checks"
     )
@@ -92,6 +92,7 @@ def main(argv: list[str]) -> int:
     # Torch takes seconds to load; a mistyped path is reported before that.
     from degan.synthetic.drawing import StoredGenerator
     from degan.synthetic.output import SampleRequest, draw, write
+    from degan.synthetic.withholding import without_copies
 
     run = Path(arguments.run)
     worker = arguments.worker if arguments.cell is None else arguments.cell
@@ -112,12 +113,10 @@ def main(argv: list[str]) -> int:
     )
     if arguments.dataset and sys.stderr.isatty():
         _note("drawing and checking the samples; on a CPU, the checks can take a few minutes")
+    if not (arguments.dataset or arguments.drop_copies or arguments.keep_copies):
+        stream = without_copies(sampler, stream, options, label, request.data, _note)
     with os_errors(f"cannot write {arguments.out}"):
         results = write(sampler, stream, request, _note)
-    if run.is_dir() and symptoms.has_copies(read_run(run, with_images=False)):
-        is_filtered = arguments.dataset or arguments.drop_copies
-        remedy = "the check misses some" if is_filtered else "these samples are not checked without --drop-copies"
-        _note(f"the run's last evaluation found copies of training images, and {remedy}; do not publish them")
     amount = f"{stream.count} samples"
     if stream.is_loop:
         amount = f"a loop of {amount}"
@@ -141,12 +140,12 @@ def _check_arguments(arguments: argparse.Namespace, kind: str) -> None:
         raise UsageError("--mixture draws from a cell, not a worker; use --cell instead of --worker")
     if arguments.cell is not None and arguments.model != "mixture":
         raise UsageError("--cell chooses a mixture; add --mixture")
-    if (arguments.dataset or arguments.drop_copies) and Path(arguments.run).is_file():
-        raise UsageError("--dataset and --drop-copies check against the run's data; name its folder, not an export")
+    if (arguments.dataset or arguments.drop_copies or arguments.set) and Path(arguments.run).is_file():
+        raise UsageError("--dataset, --drop-copies and --set need the run's data; name its folder, not an export")
     if arguments.dataset and kind != "folder":
         raise UsageError(f"--dataset writes a folder, and --out {arguments.out} is a file; use --out DIR/")
-    if arguments.set and not (arguments.dataset or arguments.drop_copies):
-        raise UsageError("--set only locates the data for the checks; add --dataset or --drop-copies, or leave it out")
+    if arguments.keep_copies and (arguments.dataset or arguments.drop_copies or arguments.set):
+        raise UsageError("--keep-copies skips the checks; leave it out, or --dataset, --drop-copies and --set")
     for setting in arguments.set:
         if not setting.startswith("data.") or setting.startswith(("data.split", "data.download")):
             raise UsageError(f"--set {setting.partition('=')[0]}: expected the data's location, such as data.root=DIR")

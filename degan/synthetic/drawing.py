@@ -46,6 +46,8 @@ class StoredGenerator:
         truncation: the factor of all latents; a lower one gives more typical and less varied samples.
         likeness: the DINOv2 metrics that the run has recorded for it, as sentences.
         aspect: the proportions of its training images, if they were stretched.
+        has_copies: whether the run has found that it copies training images.
+        is_export: whether it comes from an export, which does not locate the training data.
     """
 
     settings: Experiment
@@ -63,6 +65,8 @@ class StoredGenerator:
     truncation: float = 1.0
     likeness: Sequence[str] = ()
     aspect: float | None = None
+    has_copies: bool = False
+    is_export: bool = False
 
     @property
     def written_shape(self) -> tuple[int, ...]:
@@ -126,6 +130,8 @@ class StoredGenerator:
             units_caveat=_units_caveat(saved.description),
             likeness=_recorded_likeness(run, saved),
             aspect=saved.description.preprocessing.aspect,
+            has_copies=saved.description.training.has_copies is True,
+            is_export=run.is_file(),
         )
 
     def with_options(self, options: DrawOptions) -> StoredGenerator:

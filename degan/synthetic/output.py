@@ -12,18 +12,19 @@ from degan.data.data_set import reading_once
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.features.privacy import cards, run_units
-from degan.metrics.copies import CopyCheck, CopyCount
+from degan.metrics.copies import CopyCount
 from degan.metrics.nearest import small
 from degan.settings.schema.data import Data
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.animation import write_animation
 from degan.storage.artifacts.samples import SampleStream
-from degan.synthetic import membership, usefulness
+from degan.synthetic import membership, usefulness, withholding
 from degan.synthetic.card import DatasetCard, describe_copies
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.options import COMMAND, DrawOptions
 from degan.synthetic.reals import RealImages
 from degan.synthetic.replacer import Replacer
+from degan.synthetic.withholding import Note
 
 _WRITERS = {
     "png": samples.write_grid,
@@ -35,8 +36,7 @@ _WRITERS = {
 _FOR_DISPLAY = {"png": "a grid", "animation": "an animation"}
 # The utility classifier draws about this many samples in its whole training.
 _MAX_UTILITY_SAMPLES = 20_000
-
-Note = Callable[[str], None]
+_UNCHECKED = "--keep-copies without --dataset or --drop-copies"
 
 
 @dataclass(frozen=True)
@@ -60,8 +60,18 @@ class SampleRequest:
     data: Data | None = None
 
 
+@dataclass(frozen=True)
+class _Repeatable:
+    """Batches that are drawn again for each iteration."""
+
+    draw: Callable[[], Iterator[Batch]]
+
+    def __iter__(self) -> Iterator[Batch]:
+        return self.draw()
+
+
 def draw(sampler: StoredGenerator, options: DrawOptions, label: int | None, balanced: bool = False) -> SampleStream:
-    """Return the samples that the options ask for; with a label, of this class only.
+    """Return the samples that the options ask for; with a label, of this class only. They can be read twice.
 
     Raises:
         UsageError: the latents do not fit the generator, or are too few for an interpolation.
@@ -71,8 +81,9 @@ def draw(sampler: StoredGenerator, options: DrawOptions, label: int | None, bala
     if not options.is_chosen:
         labels = sampler.drawn if label is None else (label,)
         if steps is None:
-            return replace(stream, batches=sampler.batches(options.draws, int(options.seed), labels, balanced))
-        paths = sampler.paths(options.draws, steps, int(options.seed), labels)
+            batches = _Repeatable(lambda: sampler.batches(options.draws, int(options.seed), labels, balanced))
+            return replace(stream, batches=batches)
+        paths = _Repeatable(lambda: sampler.paths(options.draws, steps, int(options.seed), labels))
         return replace(stream, count=options.draws * steps, batches=paths)
 
     where = options.name("seeds" if options.seeds else "latents")
@@ -86,10 +97,12 @@ def draw(sampler: StoredGenerator, options: DrawOptions, label: int | None, bala
 
     count = len(inputs["latents"])
     if steps is None:
-        return replace(stream, count=count, batches=sampler.renderer.render(inputs), seeds=options.seeds)
+        return replace(
+            stream, count=count, batches=_Repeatable(lambda: sampler.renderer.render(inputs)), seeds=options.seeds
+        )
     if count < 2:
         raise UsageError(f"{where} gives one sample; {options.name('interpolate')} needs at least two")
-    return replace(stream, count=count * steps, batches=sampler.loop(inputs, steps), is_loop=True)
+    return replace(stream, count=count * steps, batches=_Repeatable(lambda: sampler.loop(inputs, steps)), is_loop=True)
 
 
 @reading_once()
@@ -114,21 +127,21 @@ def write(sampler: StoredGenerator, stream: SampleStream, request: SampleRequest
         raise UsageError("--drop-copies compares images, and the samples are points; leave it out")
 
     card = DatasetCard(sampler, request.seed, stream.folders, stream.suffix)
-    given_up: list[int] = []
+    replacer = None
     card.guarantee = _guarantee(sampler, request, note) if is_dataset else None
     # Synthetic training data needs no protection, and is no measure of utility.
     is_inherited = card.guarantee is not None and not sampler.settings.has_epsilon
     if ((is_dataset and not is_inherited) or request.drop_copies) and (
         reals := _load_real_images(sampler, request, note)
     ):
-        patients = None if reals.patients is None else reals.patients[0]
         card.reals = reals
-        card.copies = CopyCount(CopyCheck(reals.training, patients, sampler.device))
+        card.copies = CopyCount(withholding.copy_check(reals, sampler))
         if sampler.settings.has_epsilon:
             stream = replace(stream, batches=_counting(card.copies, batches))
         else:
             replacer = Replacer(card.copies, sampler, request.labels, request.seed)
-            stream, given_up = replace(stream, batches=replacer.replace_copies(batches)), replacer.given_up
+            replaced = replacer.replace_copies(batches)
+            stream = replace(stream, batches=_unless_others_are_copied(replaced, sampler, card.copies, reals))
 
     if is_dataset:
         _write_dataset(request.path, stream, card)
@@ -139,7 +152,7 @@ def write(sampler: StoredGenerator, stream: SampleStream, request: SampleRequest
     except OSError as error:
         note(f"a run may train on the samples, as data.root cannot record them ({error.strerror}); move them out of it")
 
-    for text in _notes(request, stream, card, given_up):
+    for text in _notes(request, stream, card, replacer):
         note(text)
     values = [f"values: {stream.units}"] if stream.units and request.kind not in _FOR_DISPLAY else []
     if is_dataset:
@@ -150,6 +163,15 @@ def write(sampler: StoredGenerator, stream: SampleStream, request: SampleRequest
 def _counting(count: CopyCount, batches: Iterable[Batch]) -> Iterator[Batch]:
     for batch in batches:
         count.flag(batch)
+        yield batch
+
+
+def _unless_others_are_copied(
+    batches: Iterable[Batch], sampler: StoredGenerator, count: CopyCount, reals: RealImages
+) -> Iterator[Batch]:
+    for batch in batches:
+        if sampler.has_copies or count.is_conclusive:
+            withholding.require_all_sites(reals, _UNCHECKED)
         yield batch
 
 
@@ -176,18 +198,13 @@ def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> 
 
 def _load_real_images(sampler: StoredGenerator, request: SampleRequest, note: Note) -> RealImages | None:
     """Load the real images; None if they are missing and not required. Raises UsageError."""
-    try:
-        return RealImages.load(sampler, request.data or sampler.settings.data)
-    except UsageError as error:
-        fix = "--code FILE" if sampler.settings.data.name == "own" else "--set data.root=DIR"
-        problem = f"the checks need the training data ({fix}): {error}"
-        if request.drop_copies or request.data is not None:
-            raise UsageError(problem) from None
-        note(f"nothing is checked{'' if sampler.settings.has_epsilon else ', and the card says so'}; {problem}")
-        return None
+    data = request.data
+    if request.drop_copies:
+        data = data or sampler.settings.data
+    return withholding.load_reals(sampler, data, _UNCHECKED, note)
 
 
-def _notes(request: SampleRequest, stream: SampleStream, card: DatasetCard, given_up: list[int]) -> Iterator[str]:
+def _notes(request: SampleRequest, stream: SampleStream, card: DatasetCard, replacer: Replacer | None) -> Iterator[str]:
     """Yield warnings about the written samples."""
     names = stream.classes or stream.folders
     if request.kind in _FOR_DISPLAY and stream.units:
@@ -197,8 +214,10 @@ def _notes(request: SampleRequest, stream: SampleStream, card: DatasetCard, give
     if request.labels == card.sampler.drawn and len(request.labels) < len(stream.classes):
         absent = [name for label, name in enumerate(names) if label not in request.labels]
         yield f"there are no samples of {few(absent)}, on which no site has trained; add images, or train longer"
-    if given_up:
-        yield f"nearly all samples of {few([names[one] for one in given_up])} are near-copies; other classes fill in"
+    if replacer is not None and replacer.given_up:
+        yield replacer.given_up_note(names)
+    if replacer is not None and card.sampler.has_copies:
+        yield "the run has found copies of training images, and the check misses some; do not publish the samples"
     if card.sampler.settings.has_epsilon:
         # Chance alone brings a sample close to a real image, and no sample may be dropped for that.
         card = replace(card, copies=None, reals=None)

@@ -1,9 +1,10 @@
 """The real images on this machine that a generator's samples are checked against."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 import numpy as np
+import torch
 
 from degan.data.base import Batch
 from degan.data.sharding import split
@@ -34,6 +35,16 @@ class RealImages:
     other_sites: int
     is_verified: bool
     patients: tuple[np.ndarray, np.ndarray] | None = None
+
+    def as_all_trained(self) -> RealImages:
+        """A copy in which the held-out images follow the training images."""
+        if not len(self.held_out.labels):
+            return self
+        patients = self.patients
+        if patients is not None:
+            patients = np.concatenate([patients[0], patients[0].max() + 1 + patients[1]]), patients[1]
+        training = Batch(*map(torch.cat, zip(self.training, self.held_out, strict=True)))
+        return replace(self, training=training, patients=patients)
 
     @classmethod
     def load(cls, sampler: StoredGenerator, data: Data) -> RealImages:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 
 from degan.data.base import Batch
+from degan.data.names import few
 from degan.errors import UsageError
 from degan.metrics.copies import CopyCount
 from degan.storage.artifacts.samples import Generated
@@ -49,6 +50,10 @@ class Replacer:
                 for name in row.keys() - {"batch_ids"}:
                     inputs[name][index] = row[name]
             yield Generated(samples, inputs)
+
+    def given_up_note(self, names: Sequence[str]) -> str:
+        given_up = few([names[label] for label in self.given_up])
+        return f"nearly all samples of {given_up} are near-copies; other classes fill in"
 
     def _replacement(self, label: int) -> tuple[torch.Tensor, Inputs]:
         while (sample := next(self._sample_streams[label], None)) is None:

@@ -27,9 +27,10 @@ from degan.storage.artifacts.description import (
     formats_of_workers,
     history_of,
 )
-from degan.storage.runs import model_names, polled
-from degan.storage.runs.folder import SHARDS
-from degan.storage.runs.lines import read_object
+from degan.storage.runs import facts, metrics, model_names, polled, symptoms
+from degan.storage.runs.folder import METRICS, SHARDS
+from degan.storage.runs.lines import read_lines, read_object
+from degan.storage.runs.records import Records
 from degan.training import class_digest
 from degan.training.task import has_classes
 
@@ -88,6 +89,8 @@ def from_checkpoint(
     has_images = kind == "generator" and len(sample_shape) == 3
     if has_images:
         steps = msgspec.structs.replace(steps, aspect=_aspect(settings, home, summary))
+    if has_images and not settings.has_epsilon and _has_copies(settings, home.parent, trainers, training.step):
+        training = msgspec.structs.replace(training, has_copies=True)
     units = units_of(steps, summary.scales if summary else ()) if has_images else None
     return Description(
         kind=kind,
@@ -102,6 +105,28 @@ def from_checkpoint(
         training=training,
         settings=_network_settings(settings),
     )
+
+
+def _has_copies(settings: Experiment, run: Path, trainers: Sequence[int], step: int) -> bool:
+    """Whether a trainer's first evaluation since this step, or else its last, has found copies of training images."""
+    records = Records()
+    for line in read_lines(run / METRICS) if (run / METRICS).is_file() else ():
+        records.add_metric(line)
+
+    is_shared = settings.evaluates_once or settings.unit == "round"
+    for name in facts.metric_names(records, metrics.COPIES):
+        steps_by_worker = {worker: set(steps) for worker, steps in records.measures[name].items() if worker in trainers}
+        for worker, own_steps in steps_by_worker.items():
+            steps = set().union(*steps_by_worker.values()) if is_shared else own_steps
+            nearest = min((one for one in steps if one >= step), default=max(steps))
+            if symptoms.shows_copies(_at_step(records, worker, nearest), name, worker):
+                return True
+    return False
+
+
+def _at_step(records: Records, worker: int, step: int) -> Records:
+    values = {name: by_worker.get(worker, {}) for name, by_worker in records.measures.items()}
+    return Records(measures={name: {worker: {step: at[step]}} for name, at in values.items() if step in at})
 
 
 def _aspect(settings: Experiment, home: Path, summary: DatasetSummary | None) -> float | None:

@@ -71,6 +71,7 @@ class TrainingOrigin(msgspec.Struct, frozen=True):
         unseen: the classes of which no worker behind the model has training samples, as far as the run folder shows.
         untrained: the `keep_local` patterns in a study organiser's model, in which these tensors are untrained.
         unit: the unit of `privacy.epsilon`; unset without one, and if the export does not state it.
+        has_copies: set if the run has found that this generator copies training images.
     """
 
     model: Name | None
@@ -82,6 +83,7 @@ class TrainingOrigin(msgspec.Struct, frozen=True):
     unseen: tuple[str, ...] = ()
     untrained: tuple[str, ...] = ()
     unit: RunUnit | msgspec.UnsetType = msgspec.UNSET
+    has_copies: bool | msgspec.UnsetType = msgspec.UNSET
 
     def __str__(self) -> str:
         name = "lone" if self.model == "alone" else self.model

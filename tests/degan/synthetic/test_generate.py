@@ -16,7 +16,8 @@ from scipy.stats import binomtest
 from torch.nn import functional as F
 from torchvision.datasets import ImageFolder
 
-from degan.cli import generate
+import degan
+from degan.cli import export, generate
 from degan.data.base import Batch
 from degan.data.sharding import split
 from degan.datasets import load
@@ -210,7 +211,7 @@ def test_a_stored_mixture_has_labels(call, tmp_path):
 @pytest.mark.slow
 def test_replaced_copies_have_their_own_latents(run, call, memorise, tmp_path):
     memorise(0.5, 0.5, 0.5)
-    call(run, "--count", 30, "--out", tmp_path / "plain.npz")
+    call(run, "--count", 30, "--keep-copies", "--out", tmp_path / "plain.npz")
     call(run, "--count", 30, "--drop-copies", "--out", tmp_path / "kept.npz")
     call(run, "--latents", tmp_path / "kept.npz", "--out", tmp_path / "again.npz")
     plain, kept, again = (arrays_of(tmp_path / f"{name}.npz")["images"] for name in ("plain", "kept", "again"))
@@ -264,7 +265,7 @@ def test_both_checks_fire_on_a_generator_that_memorises_and_its_dataset_has_no_c
 @pytest.mark.slow
 def test_copies_are_replaced_within_their_class_and_the_rest_stays(run, call, memorise, tmp_path):
     memorise(0.3, 0.3, 0.3)
-    call(run, "--count", 60, "--out", tmp_path / "all.npz")
+    call(run, "--count", 60, "--keep-copies", "--out", tmp_path / "all.npz")
     out, _ = call(run, "--count", 60, "--drop-copies", "--out", tmp_path / "new.npz")
     before, after = arrays_of(tmp_path / "all.npz"), arrays_of(tmp_path / "new.npz")
 
@@ -331,6 +332,7 @@ def test_the_images_that_trained_the_generator_are_checked(run, tmp_path, change
         (["--dataset", "--out", "x.npz"], "--dataset"),
         (["--dataset", "--out", "."], "not empty"),
         (["--set", "data.root=x", "--out", "x"], "--set"),
+        (["--keep-copies", "--dataset", "--out", "x"], "--keep-copies"),
         (["--dataset", "--set", "seed=1", "--out", "x"], "--set seed"),
     ],
 )
@@ -369,14 +371,78 @@ def test_a_class_that_is_drawn_well_does_not_pass_for_membership():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("share", [0.01, 0.5])
-def test_unchecked_samples_repeat_the_runs_finding_of_copies(share, run, call, tmp_path):
-    copy = shutil.copytree(run, tmp_path / "run")
-    values = {"copies256_training": share, "copies256_training_floor": 0.01}
-    lines = [json.dumps({"step": 1, "worker": 0, "metric": name, "value": value}) for name, value in values.items()]
-    (copy / "metrics.jsonl").write_text("\n".join(lines) + "\n")
-    _, err = call(copy, "--out", tmp_path / "samples.png")
-    assert ("--drop-copies" in err) == (share > 0.01)
+def test_a_plain_draw_has_no_training_image(run, call, memorise, tmp_path):
+    memorise(0.5, 0.5, 0.5)
+    training = to_uint8(load(Saved.load(run, 0).settings.data, SIDE, "train").take(range(90)).flip(3).roll(1, dims=2))
+
+    def are_copies(arrays: dict) -> np.ndarray:
+        return (arrays["images"][:, None] == training).all(axis=(2, 3, 4)).any(axis=1)
+
+    call(run, "--count", 30, "--out", tmp_path / "random.npz")
+    drawn = arrays_of(tmp_path / "random.npz")
+    assert drawn["labels"].tolist() == [0, 1, 2] * 10 and not are_copies(drawn).any()
+
+    unchecked = degan.Run(run).generate(seeds="0-19", keep_copies=True)
+    is_new = ~are_copies(unchecked)
+    assert 3 <= is_new.sum() <= 17
+    call(run, "--seeds", "0-19", "--out", tmp_path / "chosen")
+    assert [int(row["file_name"][:6]) for row in rows_of(tmp_path / "chosen")] == unchecked["seeds"][is_new].tolist()
+    kept = degan.Run(run).generate(latents=unchecked)
+    assert all(np.array_equal(kept[name], unchecked[name][is_new]) for name in ("images", "latents", "labels"))
+
+    copy, new = unchecked["seeds"][~is_new][0], unchecked["seeds"][is_new][0]
+    for words in (["--seeds", copy], ["--seeds", f"{new},{copy}", "--interpolate", 3]):
+        assert "--keep-copies" in call(run, *words, "--out", tmp_path / "refused.png", code=2)[1]
+    assert not (tmp_path / "refused.png").exists()
+
+
+def with_copy_rates(run: Path, shares_by_step: dict[int, float]) -> Path:
+    lines = [
+        json.dumps({"step": step, "worker": 0, "metric": name, "value": value}) + "\n"
+        for step, share in shares_by_step.items()
+        for name, value in {"copies256_training": share, "copies256_training_floor": 0.01}.items()
+    ]
+    (run / "metrics.jsonl").write_text("".join(lines))
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("shares", "is_found"), [({}, False), ({0: 0.5, 1: 0.01, 2: 0.5}, False), ({0: 0.5}, True), ({2: 0.5, 3: 0}, True)]
+)
+def test_a_single_flagged_sample_stays_unless_the_run_has_found_copies(
+    shares, is_found, run, memorise, tmp_path, monkeypatch
+):
+    """The model is that of step 1."""
+    memorise(0, 0, 0)
+    copy = degan.Run(with_copy_rates(edited(run, tmp_path), shares))
+    flagged = copy.generate(seeds=[7], keep_copies=True)["images"]
+
+    def match(self, samples):
+        is_flagged = torch.from_numpy((to_uint8(samples) == flagged).all(axis=(1, 2, 3)))
+        return torch.where(is_flagged, 0.35, 1.0), torch.arange(len(samples))
+
+    monkeypatch.setattr(CopyCheck, "match", match)
+    assert set(range(60)) - set(copy.generate(seeds="0-59")["seeds"]) == ({7} if is_found else set())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lacking", ["data", "other sites", "export"])
+def test_copies_that_cannot_be_checked_are_refused(lacking, run, call, tmp_path, capsys):
+    changes = {
+        "data": {"data": {"root": str(tmp_path / "gone")}},
+        "other sites": {"mode": {"name": "partial_exchange"}, "data": {"split": {"kind": "own"}}},
+    }
+    model = with_copy_rates(edited(run, tmp_path, **changes.get(lacking, {})), {1: 0.5})
+    if lacking == "export":
+        assert export.main([str(model), "--out", str(tmp_path / "model.safetensors")]) == 0
+        model = tmp_path / "model.safetensors"
+        capsys.readouterr()
+    else:
+        assert "--keep-copies" in call(model, "--dataset", "--count", 3, "--out", tmp_path / "x", code=2)[1]
+    assert "--keep-copies" in call(model, "--count", 3, "--out", tmp_path / "x", code=2)[1]
+    assert not (tmp_path / "x").exists()
+    call(model, "--count", 3, "--keep-copies", "--out", tmp_path / "x")
 
 
 @pytest.mark.slow

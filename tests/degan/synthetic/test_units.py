@@ -127,7 +127,7 @@ def test_every_output_has_the_values_of_the_files(case, tmp_path, monkeypatch, c
 def test_a_custom_dataset_has_units(images, data, dtype, window, tmp_path, monkeypatch):
     run = train(tmp_path, data, list(images))
     copy_training_images(run, monkeypatch)
-    arrays = run.generate(3)
+    arrays = run.generate(3, keep_copies=True)
     assert arrays["images"].dtype == dtype
     assert_among(arrays["images"], np.asarray(images), window)
 
