@@ -154,6 +154,9 @@ class Run:
         label: int | str | None = None,
         truncation: float = 1.0,
         interpolate: int | None = None,
+        time_lapse: bool = False,
+        fps: float | None = None,
+        no_bars: bool = False,
         as_8_bits: bool = False,
         keep_copies: bool = False,
         out: str | Path | None = None,
@@ -174,6 +177,9 @@ class Run:
             truncation: the factor of the latents; below 1 the samples are more typical, and vary less.
             interpolate: the number of samples on each path from one sample to another of its class. With `seeds`
                 or `latents`, the paths form one loop through these.
+            time_lapse: draw the same latents at each stored step; the result has the `steps`.
+            fps: the frames a second of an animation in `out`.
+            no_bars: cut off the black bars of padded data. Only the files of a folder get shapes of their own.
             as_8_bits: return uint8, also if the training images have more bits.
             keep_copies: skip the check that replaces or leaves out copies of training images.
             out: also write the samples to this file or folder, like `--out`.
@@ -194,21 +200,28 @@ class Run:
         from degan.storage.artifacts.samples import as_arrays
         from degan.synthetic.drawing import StoredGenerator
         from degan.synthetic.options import PYTHON, DrawOptions, parse_seeds
-        from degan.synthetic.output import SampleRequest, draw, write
+        from degan.synthetic.output import SampleRequest, draw, without_bars, write
+        from degan.synthetic.time_lapse import over_steps
         from degan.synthetic.withholding import without_copies
 
         folder = Path(self.folder)
         options = DrawOptions(
             count, seed, truncation, interpolate, as_8_bits, parse_seeds(seeds, PYTHON), latents, PYTHON
-        )
+        )._replace(time_lapse=time_lapse, fps=fps, no_bars=no_bars)
         options.check()
-        kind = "" if out is None else options.output_kind(str(out))
+        kind = options.output_kind(None if out is None else str(out))
         user_code.use(None if code is None else str(code))
-        with user_code.using({} if code else _networks_of(folder)):
+        networks = {} if code else _networks_of(folder)
+        with user_code.using(networks):
             sampler = StoredGenerator.load(folder, worker, model_names.from_arguments(model, step=step), device, step)
         sampler = sampler.with_options(options)
         only = None if label is None else sampler.label_of(str(label), log.warning, "label=")
         stream = draw(sampler, options, only)
+        if time_lapse:
+            with user_code.using(networks):
+                stream = over_steps(sampler, stream, folder, worker, options)
+        if no_bars:
+            stream = without_bars(sampler, stream, options, kind)
         if not keep_copies:
             stream = without_copies(sampler, stream, options, only, None, log.warning)
         if out is None:
@@ -245,7 +258,7 @@ class Run:
             images: a file or a folder, or a list of them; or an array of images.
             out: an .npz file to write; the image of the pairs is written beside it.
             label: the class of all images, by its index or its name; None to find each image's class.
-            class_folders: take each image's class from the name of its folder.
+            class_folders: leave out an image whose folder is not named after a class, instead of finding its class.
             iterations: the optimiser's steps for each image.
             pixels_only: compare the pixels without the ResNet's features, which is faster.
             seed: the seed of the samples from which the search starts.

@@ -76,7 +76,7 @@ def main(argv: list[str]) -> int:
     if description.kind == "model" and difference is not None:
         message += f", with the inputs {', '.join(one.name for one in description.inputs)}"
     print(message if difference is None else f"{message}; its outputs match to within {difference:.1g}")
-    _write_card(arguments, lambda: model_card.text(saved, description, arguments.run, arguments.out.suffix))
+    _write_card(arguments, lambda: model_card.text(saved, description, arguments.run, arguments.out.name))
     return 0
 
 

@@ -2,7 +2,8 @@
 
 The suffix of PATH selects the output: FILE.png one grid; FILE.npz one array `images` of shape
 (N, H, W, C) (points: float32 `points` of shape (N, 2)); DIR/ or a name without a suffix one image per sample;
-FILE.gif, FILE.webp or FILE.mp4 an animation of `--interpolate`. An .npz file also has the latents, for `--latents`.
+FILE.gif, FILE.webp or FILE.mp4 an animation of `--interpolate` or `--time-lapse`.
+An .npz file also has the latents, for `--latents`.
 Images are uint8, or in the units of training images with more than 8 bits.
 For a conditional run, the array and the folder include labels. `--dataset` writes class folders and a dataset card.
 """
@@ -53,6 +54,9 @@ def _parser() -> console.Parser:
         metavar="N",
         help="draw a loop through --seeds or --latents, with N samples for each; else random paths of N samples",
     )
+    parser.add_argument("--time-lapse", action="store_true", help="draw the same latents at each stored step")
+    parser.add_argument("--fps", type=float, metavar="N", help="frames a second (default: 25; 4 for --time-lapse)")
+    parser.add_argument("--no-bars", action="store_true", help="cut off the black bars of padded data")
     parser.add_argument(
         "--8-bit", action="store_true", dest="as_8_bits", help="write 0 to 255, also if the data has more bits"
     )
@@ -60,7 +64,7 @@ def _parser() -> console.Parser:
         "--out",
         required=True,
         metavar="PATH",
-        help="FILE.png, FILE.npz, DIR/ for one file per sample, or FILE.gif, .webp or .mp4 to animate --interpolate",
+        help="FILE.png, FILE.npz, DIR/ for one file per sample, or FILE.gif, .webp or .mp4 for an animation",
     )
     parser.add_argument("--dataset", action="store_true", help="write one folder per class, and a dataset card")
     parser.add_argument(
@@ -85,13 +89,17 @@ def main(argv: list[str]) -> int:
         arguments.as_8_bits,
         seeds=parse_seeds(arguments.seeds, COMMAND),
         latents=arguments.latents,
+        time_lapse=arguments.time_lapse,
+        fps=arguments.fps,
+        no_bars=arguments.no_bars,
     )
     options.check()
     kind = options.output_kind(arguments.out)
     _check_arguments(arguments, kind)
     # Torch takes seconds to load; a mistyped path is reported before that.
     from degan.synthetic.drawing import StoredGenerator
-    from degan.synthetic.output import SampleRequest, draw, write
+    from degan.synthetic.output import SampleRequest, draw, without_bars, write
+    from degan.synthetic.time_lapse import over_steps
     from degan.synthetic.withholding import without_copies
 
     run = Path(arguments.run)
@@ -102,6 +110,10 @@ def main(argv: list[str]) -> int:
     sampler = sampler.with_options(options)
     label = None if arguments.label is None else sampler.label_of(arguments.label, _note)
     stream = draw(sampler, options, label, balanced=arguments.dataset)
+    if options.time_lapse:
+        stream = over_steps(sampler, stream, run, worker, options)
+    if options.no_bars:
+        stream = without_bars(sampler, stream, options, kind)
     request = SampleRequest(
         run=run,
         path=Path(arguments.out),
@@ -120,6 +132,8 @@ def main(argv: list[str]) -> int:
     amount = f"{stream.count} samples"
     if stream.is_loop:
         amount = f"a loop of {amount}"
+    elif stream.steps:
+        amount = f"a time-lapse over {len(stream.steps)} steps, up to the samples"
     elif options.interpolate:
         amount = f"{options.draws} path{'s' if options.draws > 1 else ''} of {options.interpolate} samples"
     print(f"{amount} {sampler.origin} in {arguments.out}", *results, sep="\n")
@@ -132,8 +146,11 @@ def _note(text: str) -> None:
 
 def _check_arguments(arguments: argparse.Namespace, kind: str) -> None:
     """Refuse options that do not fit together. Raises UsageError."""
-    if arguments.interpolate and (arguments.dataset or arguments.drop_copies):
-        raise UsageError("--dataset and --drop-copies need independent samples; leave them out, or --interpolate")
+    if (arguments.interpolate or arguments.time_lapse) and (arguments.dataset or arguments.drop_copies):
+        option = "--time-lapse" if arguments.time_lapse else "--interpolate"
+        raise UsageError(f"--dataset and --drop-copies need independent samples; leave them out, or {option}")
+    if arguments.no_bars and arguments.dataset:
+        raise UsageError("--no-bars: the card of --dataset describes and measures square images; leave one of them out")
     if (arguments.seeds or arguments.latents is not None) and (arguments.dataset or arguments.drop_copies):
         raise UsageError("--dataset and --drop-copies replace samples; use --count instead of --seeds or --latents")
     if arguments.model == "mixture" and arguments.worker is not None:

@@ -21,7 +21,6 @@ from degan.data.custom.sample import format_shape
 from degan.data.formats import EIGHT_BITS
 from degan.data.names import few
 from degan.data.pixels import Scale
-from degan.data.proportions import generated_shape
 from degan.datasets import dataset, prepare
 from degan.errors import UsageError
 from degan.features.privacy import cards
@@ -68,28 +67,33 @@ _LIMITATIONS = (
 )
 
 
-def text(saved: Saved, described: Description, run: Path, suffix: str) -> str:
+def text(saved: Saved, described: Description, run: Path, file_name: str) -> str:
     """Render the card as Markdown.
 
     Args:
         run: the run folder, or the export that is being converted.
-        suffix: that of the exported file.
+        file_name: that of the exported file.
     """
     title = "Custom model" if described.kind == "model" else described.kind.capitalize()
     use = list(_usage_section(described))
-    if suffix == ".pt2":
+    if file_name.endswith(".pt2"):
         use += _program_usage(described)
+    example = (
+        _onnx_example(described, file_name) if file_name.endswith(".onnx") and described.kind == "generator" else ""
+    )
     training = _training_section(saved.settings, described.training, run, saved.chosen)
     # The settings in an export have one worker; its description has the number of sites.
     unit = described.training.unit or "unknown"
     if (dp_guarantee := cards.Guarantee.of(saved.settings, unit, described.training.workers)) is not None:
         promised = [*training, *dp_guarantee.model_paragraphs(is_inherited=False)]
-        return _join_sections(title, use, promised, ["None, because metrics of real data would have no noise."])
+        return _join_sections(
+            title, use, promised, ["None, because metrics of real data would have no noise."], example
+        )
     if any(isinstance(layer, Standardise) for layer in saved.network.modules()):
         use.append("The model standardises its inputs itself (`degan.Standardise`); do not standardise them again.")
     inherited = cards.inherited_guarantee(run, saved.settings, saved.settings.data, saved.data_digest, _warn)
     promised = inherited.model_paragraphs(is_inherited=True) if inherited else []
-    return _join_sections(title, use, [*training, *promised], _metrics_section(saved, run))
+    return _join_sections(title, use, [*training, *promised], _metrics_section(saved, run), example)
 
 
 def _warn(text: str) -> None:
@@ -115,19 +119,22 @@ def render_for_script(origin: ScriptOrigin, run: Path) -> str:
     )
 
 
-def _join_sections(title: str, use: Iterable[str], training: Iterable[str], metric_blocks: Iterable[str]) -> str:
+def _join_sections(
+    title: str, use: Iterable[str], training: Iterable[str], metric_blocks: Iterable[str], example: str = ""
+) -> str:
     usage_list, training_list = ("\n".join(f"* {line}" for line in lines) for lines in (use, training))
     blocks = [
         f"# {title}",
         "## Use",
         usage_list,
+        example,
         "## Training",
         training_list,
         "## Figures",
         *metric_blocks,
         _LIMITATIONS,
     ]
-    return "\n\n".join(blocks) + "\n"
+    return "\n\n".join(filter(None, blocks)) + "\n"
 
 
 def _usage_section(described: Description) -> Iterator[str]:
@@ -177,12 +184,35 @@ def _program_usage(described: Description) -> Iterator[str]:
     yield "**`torch.export.load` can run any code**, so use it only if you trust the file. degan runs no code from it."
 
 
+def _onnx_example(described: Description, file_name: str) -> str:
+    """A program that draws the sample of seed 0."""
+    latents, *labels = described.inputs
+    is_image = len(described.sample_shape) == 3
+    lines = ["import numpy as np", "import onnxruntime", *(["from PIL import Image"] if is_image else []), ""]
+    lines.append(f"session = onnxruntime.InferenceSession({file_name!r})")
+    lines.append(
+        f"inputs = {{{latents.name!r}: np.random.RandomState(0).randn(1, {latents.shape[0]}).astype(np.float32)}}"
+    )
+    if labels:
+        names, unseen = described.class_names, described.training.unseen
+        label = next((index for index, name in enumerate(names) if name not in unseen), 0)
+        lines.append(f"inputs[{labels[0].name!r}] = np.array([{label}], np.int64)")
+    lines.append("sample = session.run(None, inputs)[0][0]")
+    if is_image:
+        pixels = "pixels.transpose(1, 2, 0)" if described.sample_shape[0] == 3 else "pixels[0]"
+        lines.append("pixels = np.round((sample.clip(-1, 1) + 1) * 127.5).astype(np.uint8)")
+        lines.append(f"Image.fromarray({pixels}).save('sample.png')")
+    else:
+        lines.append("print(sample)")
+    return "\n".join(["This runs it without degan, in the folder of the file:", "", "```python", *lines, "```"])
+
+
 def _generator_usage(described: Description) -> Iterator[str]:
     yield (
         "The latents follow the standard normal distribution: independent values with mean 0 and variance 1. Seed S of "
         f"`degan generate --seeds` is `numpy.random.RandomState(S).randn(1, {described.inputs[0].shape[0]})`."
     )
-    shape = format_shape(generated_shape(described.sample_shape, described.preprocessing.aspect))
+    shape = format_shape(described.stored_shape)
     if described.output_range is msgspec.UNSET:
         yield f"Output: samples of {shape}, in the units of the training samples; their range is not bounded."
         return
@@ -263,6 +293,7 @@ def _recorded_metrics(settings: Experiment, run: Path, worker: int, step: int, i
         recorded = {"this worker": [line for line in lines if line.get("worker") == worker]}
         verdicts = {"this worker": verdict.read(run / f"w{worker}") if is_final else None}
 
+    is_gan = settings.classifier is None and not settings.is_script
     blocks = []
     for who, lines in recorded.items():
         # A resumed run may have measured a step twice.
@@ -271,10 +302,13 @@ def _recorded_metrics(settings: Experiment, run: Path, worker: int, step: int, i
             _recorded_row(name, at_step[name]) for name in metrics.displayed_names(at_step) if _has_value(at_step[name])
         ]:
             where = " with `degan.score`" if settings.is_script else ", on its test data"
-            blocks += [f"As recorded by {who}{where}:", "\n".join([_TABLE_HEADER, *rows])]
+            # Several of a generator's metrics compare with training images.
+            blocks += [f"As recorded by {who}{'' if is_gan else where}:", "\n".join([_TABLE_HEADER, *rows])]
+            if is_gan:
+                notes = (metrics.kind_of(name).note for name in metrics.displayed_names(at_step))
+                blocks.append(" ".join(dict.fromkeys(filter(None, notes))))
             blocks += likeness.summary(at_step.values())
         blocks += [f"At {who}: {sentence}" for sentence in _verdict_sentence(verdicts[who], step)]
-    is_gan = settings.classifier is None and not settings.is_script
     remedy = "; `degan evaluate` measures a generator" if is_gan else ", and degan cannot measure it here"
     yield from blocks or [f"None: the run has recorded none for this model{remedy}."]
     if blocks:

@@ -32,9 +32,14 @@ def _parser() -> console.Parser:
     )
     model_names.add_option(parser, has_mixture=True, has_step=True)
     parser.add_argument(
-        "--class", metavar="CLASS", dest="label", help="the class of all images, by index or name (default: find each)"
+        "--class",
+        metavar="CLASS",
+        dest="label",
+        help="the class of all images (default: its folder's name, or the best fit)",
     )
-    parser.add_argument("--class-folders", action="store_true", help="take each image's class from its folder's name")
+    parser.add_argument(
+        "--class-folders", action="store_true", help="leave out images whose folder is not named after a class"
+    )
     parser.add_argument(
         "--iterations",
         type=int,

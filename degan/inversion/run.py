@@ -77,8 +77,8 @@ def project(request: Request, options: ProjectOptions, note: Note, label_option:
         described = msgspec.structs.replace(described, preprocessing=steps)
     inputs = Inputs(described, lambda: Parameters(()))
     targets = _targets(prediction.read_samples(request, described, inputs, written), label)
-    if options.class_folders:
-        targets = _with_folder_labels(targets, request, sampler, inputs)
+    if options.class_folders or (sampler.classes and label is None and not isinstance(request.inputs, Mapping)):
+        targets = _with_folder_labels(targets, request, sampler, inputs, options.class_folders)
 
     with seeded(options.seed, sampler.device):
         generator = Differentiable(saved, sampler.device)
@@ -87,12 +87,13 @@ def project(request: Request, options: ProjectOptions, note: Note, label_option:
     rows: list[dict[str, np.ndarray]] = []
     pairs: list[np.ndarray] = []
     with prediction.progress("projecting") as show, _deterministic_convolutions():
-        count = 0
+        count = guessed = 0
         for batch in itertools.batched(targets, generator.batch_size * len(sampler.renderer.members), strict=False):
             arrays, tiles = _project_batch(batch, search, sampler)
             rows.append(arrays)
             pairs.extend(tiles[: output.max_pairs(sampler.written_shape) - len(pairs)])
             count += len(batch)
+            guessed += sum(one.label is None for one in batch)
             show(inputs.done, count)
     if not rows:
         raise prediction.no_samples_error(inputs)
@@ -106,6 +107,8 @@ def project(request: Request, options: ProjectOptions, note: Note, label_option:
         _record(saved, written, note)
         if len(pairs) < count:
             note(f"{output.pairs_path(request.out)} shows only the first {len(pairs):,} pairs")
+    if sampler.classes and label is None and 0 < guessed < count:
+        note(f"{guessed:,} of {count:,} images are in no folder with a class's name, and have the class that fits best")
     for line in prediction.input_notes(request, described, inputs):
         note(line)
     for name, why in inputs.failed.items():
@@ -143,20 +146,32 @@ def _targets(samples: NamedSamples, label: int | None) -> Iterator[_Target]:
 
 
 def _with_folder_labels(
-    targets: Iterator[_Target], request: Request, sampler: StoredGenerator, inputs: Inputs
+    targets: Iterator[_Target], request: Request, sampler: StoredGenerator, inputs: Inputs, is_required: bool
 ) -> Iterator[_Target]:
-    """Give each image the class of the innermost folder that is named after one; an image without one fails."""
+    """Give each image the class of the innermost folder that is named after one.
+
+    Args:
+        is_required: whether an image without one fails. Only then do the folders above the inputs count, whose names
+            may be a coincidence.
+    """
     # The names are relative to a single input.
     root = Path()
     if not isinstance(request.inputs, Mapping) and len(request.inputs) == 1:
         root = request.inputs[0] if request.inputs[0].is_dir() else request.inputs[0].parent
 
+    given = [] if isinstance(request.inputs, Mapping) else [Path(os.path.abspath(one)) for one in request.inputs]
+    tops = {one if one.is_dir() else one.parent for one in given}
+
     for target in targets:
-        folders = Path(os.path.abspath(root / target.name)).parents
+        folders = list(Path(os.path.abspath(root / target.name)).parents)
+        if not is_required:
+            folders = [one for one in folders if not tops.isdisjoint((one, *one.parents))]
         labels = (find_class_index(sampler.classes, shown(one.name), sampler.settings.data) for one in folders)
         label = next((one for one in labels if one is not None), None)
         if label in sampler.drawn:
             yield target._replace(label=label)
+        elif not is_required:
+            yield target
         else:
             known = few([sampler.classes[one] for one in sampler.drawn])
             inputs.failed[target.name] = f"its folder is not named after one of the generator's classes, {known}"

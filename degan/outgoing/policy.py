@@ -32,8 +32,8 @@ GENERATED_IMAGE_GLOBS = (FAKES_GLOB, "wandb/*/files/media/images/*")
 ORDER = """
     part result masked card seed decline model offer bundle statistics asked swap pictures joiner initial initial_model
     updates ema final validation best samples histogram sums masked_sums summary range digest losses metrics by_class
-    report verdict curves class_metrics lone_model lone_state tests progress hello lease round_start goodbye notice service
-    stats masked_stats stats_offer connection run_folder real_images
+    report verdict curves class_metrics lone_model lone_state tests progress hello lease round_start goodbye notice
+    service stats masked_stats stats_offer connection run_folder real_images
 """.split()  # noqa: SIM905
 
 # A message has one kind, and may carry small parts of other kinds, which are recorded as well.

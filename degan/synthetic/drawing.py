@@ -19,7 +19,7 @@ from degan.storage.runs.folder import METRICS, recorded_classes
 from degan.storage.runs.likeness import summary
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.model_names import Name
-from degan.synthetic.inputs import Inputs, check_indices, latents_of_seeds, read, rows_of
+from degan.synthetic.inputs import Inputs, StoredInputs, check_indices, latents_of_seeds, rows_of
 from degan.synthetic.interpolation import arc, loop
 from degan.synthetic.options import DrawOptions
 from degan.synthetic.rendering import Renderer
@@ -67,6 +67,7 @@ class StoredGenerator:
     aspect: float | None = None
     has_copies: bool = False
     is_export: bool = False
+    step: int = 0
 
     @property
     def written_shape(self) -> tuple[int, ...]:
@@ -132,6 +133,7 @@ class StoredGenerator:
             aspect=saved.description.preprocessing.aspect,
             has_copies=saved.description.training.has_copies is True,
             is_export=run.is_file(),
+            step=saved.step,
         )
 
     def with_options(self, options: DrawOptions) -> StoredGenerator:
@@ -171,13 +173,13 @@ class StoredGenerator:
         latents = latents_of_seeds(seeds, self.renderer.latent)
         return self._truncated({"latents": latents, "labels": torch.tensor(labels)})
 
-    def inputs_of_latents(self, source: object, label: int | None, where: str, label_option: str) -> Inputs:
-        """Return the rows of `inputs.read`, whose classes a label replaces.
+    def inputs_of_latents(self, stored: StoredInputs, label: int | None, where: str, label_option: str) -> Inputs:
+        """Return stored rows for this generator. Their classes are matched by name, unless a label replaces them.
 
         Raises:
             UsageError: they do not fit this generator.
         """
-        inputs = read(source, self.renderer.latent, where)
+        inputs = dict(stored.inputs)
         count = len(inputs["latents"])
         if label is not None:
             inputs = {"latents": inputs["latents"], "labels": torch.full((count,), label)}
@@ -186,12 +188,31 @@ class StoredGenerator:
             inputs["labels"] = torch.zeros(count, dtype=torch.int64)
         elif "labels" not in inputs:
             raise UsageError(f"{where} has no `labels`, and the generator has classes; add them, or {label_option}")
+        elif stored.class_names and stored.class_names != self.classes:
+            for name in inputs.keys() & {"labels", "next_labels"}:
+                inputs[name] = self._own_labels(inputs[name], stored.class_names, where, label_option)
         if len(self.renderer.members) == 1:
             inputs = {name: values for name, values in inputs.items() if name not in ("members", "next_members")}
 
         check_indices(inputs, "labels", self.drawn, where)
         check_indices(inputs, "members", range(len(self.renderer.members)), where)
         return self._truncated(inputs)
+
+    def _own_labels(self, labels: torch.Tensor, names: Sequence[str], where: str, label_option: str) -> torch.Tensor:
+        """Translate the labels of another model with these class names. Raises UsageError."""
+        own = {}
+        for label in labels.unique().tolist():
+            if not 0 <= label < len(names):
+                raise UsageError(
+                    f"{where} has the label {label}, but {len(names)} `class_names`; keep that array whole"
+                )
+            if (found := self._find_by_name(names[label])) is None:
+                raise UsageError(
+                    f"{where} has the class {shown(names[label])}, and this generator has {few(self.classes)}; choose "
+                    f"one by {label_option}, or use the model that the latents were made for"
+                )
+            own[label] = found
+        return torch.tensor([own[label] for label in labels.tolist()])
 
     def _truncated(self, inputs: Inputs) -> Inputs:
         return inputs | {"latents": inputs["latents"] * self.truncation}

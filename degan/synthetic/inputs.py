@@ -6,7 +6,9 @@
 | `labels` | the class; 0 without classes | always, but stored only with classes |
 | `members` | the index of its generator | for a mixture |
 | `batch_ids` | consecutive rows with one id are one batch, whose noise it seeds | for samples of `--count` |
-| `blends`, `next_labels`, `next_members` | the weight of a second sample of the latent | in a loop that needs it |
+| `blends`, `next_labels`, `next_members` | how far it is towards another class or member | in a loop that needs it |
+
+A file may also name the classes of its labels, in `class_names`, and the image that each row reconstructs, in `files`.
 """
 
 import os
@@ -14,7 +16,7 @@ import zipfile
 import zlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -26,6 +28,15 @@ Inputs = dict[str, torch.Tensor]
 
 _NAMES = "latents", "labels", "members", "batch_ids", "blends", "next_labels", "next_members"
 _FLOAT_NAMES = "latents", "blends"
+_TEXT_NAMES = "class_names", "files"
+
+
+class StoredInputs(NamedTuple):
+    """The rows of a file. Either list of names may be empty."""
+
+    inputs: Inputs
+    class_names: tuple[str, ...]
+    files: tuple[str, ...]
 
 
 def rows_of(inputs: Inputs, rows: slice) -> Inputs:
@@ -42,7 +53,7 @@ def latents_of_seeds(seeds: Sequence[int], latent: int) -> torch.Tensor:
     return torch.from_numpy(latents)
 
 
-def read(source: Any, latent: int, where: str) -> Inputs:
+def read(source: Any, latent: int, where: str) -> StoredInputs:
     """Read a file, a mapping of arrays, or one array of latents. Other arrays than those above are ignored.
 
     Args:
@@ -68,7 +79,10 @@ def read(source: Any, latent: int, where: str) -> Inputs:
             f"{where} has latents of the shape {arrays['latents'].shape}, and this generator takes (N, {latent}); "
             "use the model that they were made for"
         )
-    return {name: _as_tensor(name, array, count, where) for name, array in arrays.items()}
+    class_names, files = (tuple(map(str, arrays.pop(name, np.empty(0)).ravel())) for name in _TEXT_NAMES)
+    inputs = {name: _as_tensor(name, array, count, where) for name, array in arrays.items()}
+    # The user may have selected rows of the other arrays only.
+    return StoredInputs(inputs, class_names, files if len(files) == count else ())
 
 
 def check_indices(inputs: Inputs, name: str, known: Sequence[int], where: str) -> None:
@@ -87,7 +101,7 @@ def _load(source: Any) -> dict[str, np.ndarray]:
             return _load(np.load(file, allow_pickle=False))
     if not isinstance(source, Mapping):
         source = {"latents": source}
-    return {name: _as_array(source[name]) for name in _NAMES if name in source}
+    return {name: _as_array(source[name]) for name in (*_NAMES, *_TEXT_NAMES) if name in source}
 
 
 def _as_array(values: Any) -> np.ndarray:

@@ -3,8 +3,8 @@
 A straight line between two normal vectors passes through shorter vectors than the generator was trained on, so a path
 follows the arc between them. Source: White, "Sampling Generative Networks", 2016 (arXiv:1609.04468).
 
-A generator takes only whole classes, and a mixture has nothing between its members. So where two ends differ in either,
-both generate each latent of the arc, and their samples are cross-faded.
+Where two ends differ in their class, the points also move from one class to the other (`degan.synthetic.morphing`). A
+mixture has nothing between its members, so both generate each point, and their samples are cross-faded.
 """
 
 from collections.abc import Iterator
@@ -35,10 +35,10 @@ def loop(keys: list[Inputs], steps: int) -> Iterator[Inputs]:
     """Yield `steps` points from each row towards the next, and from the last towards the first; no row comes twice."""
     varying = [name for name in ("labels", "members") if len({int(key.get(name, 0)) for key in keys}) > 1]
     for start, end in zip(keys, keys[1:] + keys[:1], strict=True):
-        is_faded = any(start[name] != end[name] for name in varying)
+        is_blended = any(start[name] != end[name] for name in varying)
         for points, fractions in arc(start, end["latents"][0], steps, intervals=steps):
             if varying:
-                points["blends"] = fractions if is_faded else torch.zeros_like(fractions)
+                points["blends"] = fractions if is_blended else torch.zeros_like(fractions)
             yield points | {f"next_{name}": end[name].repeat(len(fractions)) for name in varying}
 
 

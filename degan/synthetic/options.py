@@ -19,6 +19,8 @@ _MAX_INTEGER = 2**63 - 1
 MAX_TRUNCATION = 100
 # NumPy's largest seed; and the most seeds, whose latents are all in memory.
 MAX_SEED, MAX_SEEDS = 2**32 - 1, 100_000
+# Browsers slow a GIF down if its frames are shorter than 20 ms.
+MIN_FPS, MAX_FPS, MAX_GIF_FPS = 0.1, 120, 50
 # How a message spells an option's name and value.
 COMMAND, PYTHON = "--{} {}", "{}={!r}"
 _SEED_RANGE = re.compile(r"\s*([0-9]{1,20})\s*(?:-\s*([0-9]{1,20})\s*)?")
@@ -35,11 +37,19 @@ class DrawOptions(NamedTuple):
     seeds: tuple[int, ...] = ()
     latents: Any = None
     spelling: str = COMMAND
+    time_lapse: bool = False
+    fps: float | None = None
+    no_bars: bool = False
+
+    @property
+    def is_sequence(self) -> bool:
+        """Whether the samples are the frames of paths."""
+        return self.interpolate is not None or self.time_lapse
 
     @property
     def draws(self) -> int:
-        """The number of random samples, or of random interpolations."""
-        default = COUNT if self.interpolate is None else PATH_COUNT
+        """The number of random samples, or of random paths."""
+        default = PATH_COUNT if self.is_sequence else COUNT
         return default if self.count_given is None else self.count_given
 
     @property
@@ -54,7 +64,7 @@ class DrawOptions(NamedTuple):
 
     def name(self, option: str) -> str:
         """An option's name in a message."""
-        return f"--{option}" if self.spelling == COMMAND else f"{option}="
+        return f"--{option.replace('_', '-')}" if self.spelling == COMMAND else f"{option}="
 
     def check(self) -> None:
         """Raise UsageError for a value that is out of range, or for options that exclude each other."""
@@ -67,6 +77,14 @@ class DrawOptions(NamedTuple):
             given = self.spelling.format("truncation", self.truncation)
             raise UsageError(f"{given}: expected a factor from 0 to {MAX_TRUNCATION}, such as 0.7; 1 changes nothing")
 
+        if self.fps is not None and not (isinstance(self.fps, Real) and MIN_FPS <= self.fps <= MAX_FPS):
+            raise UsageError(
+                f"{self.spelling.format('fps', self.fps)}: expected {MIN_FPS} to {MAX_FPS} frames a second"
+            )
+        if self.time_lapse and self.interpolate is not None:
+            names = [self.name("time_lapse"), self.name("interpolate")]
+            raise UsageError(f"{names[0]} keeps the latents fixed, and {names[1]} moves them; leave one of them out")
+
         is_given = {
             "seeds": bool(self.seeds),
             "latents": self.latents is not None,
@@ -77,15 +95,24 @@ class DrawOptions(NamedTuple):
         if self.is_chosen and len(names) > 1:
             raise UsageError(f"{names[0]} chooses the samples, and so does {names[1]}; leave one of them out")
 
-    def output_kind(self, out: str) -> str:
-        """The output that a path asks for: png, npz, animation or folder. Raises UsageError if it does not fit."""
+    def output_kind(self, out: str | None) -> str:
+        """The output that a path asks for: png, npz, animation or folder; "" for None. Raises UsageError."""
         where = self.spelling.format("out", out)
-        kind = _output_kind(out, where)
-        if kind == "animation" and not self.interpolate:
-            raise UsageError(f"{where} is an animation; add {self.name('interpolate')}, or use FILE.png for a grid")
+        kind = "" if out is None else _output_kind(out, where)
+        if self.fps is not None and kind != "animation":
+            raise UsageError(f"{self.name('fps')} needs an animation; write FILE.gif, .webp or .mp4, or leave it out")
+        if out is None:
+            return kind
+        if kind == "animation" and not self.is_sequence:
+            either = f"{self.name('interpolate')} or {self.name('time_lapse')}"
+            raise UsageError(f"{where} is an animation; add {either}, or use FILE.png for a grid")
+        if (self.fps or 0) > MAX_GIF_FPS and out.lower().endswith(".gif"):
+            raise UsageError(
+                f"{where} shows at most {MAX_GIF_FPS} frames a second; lower {self.name('fps')}, or use .webp"
+            )
         if kind == "animation" and out.lower().endswith(".mp4") and importlib.util.find_spec("av") is None:
             raise UsageError(f"{where} needs PyAV; run {install_command('video')}, or use FILE.gif or FILE.webp")
-        if kind == "folder" and not self.interpolate and len(set(self.seeds)) < len(self.seeds):
+        if kind == "folder" and not self.is_sequence and len(set(self.seeds)) < len(self.seeds):
             raise UsageError(f"{self.name('seeds')} repeats a seed, and a file is named by its seed; list each once")
         if self.latents_file and Path(self.latents_file).expanduser().resolve() == Path(out).resolve():
             raise UsageError(f"{where} would overwrite the latents; choose another name")

@@ -15,16 +15,18 @@ from degan.features.privacy import cards, run_units
 from degan.metrics.copies import CopyCount
 from degan.metrics.nearest import small
 from degan.settings.schema.data import Data
-from degan.storage.artifacts import samples
+from degan.storage.artifacts import bars, samples
 from degan.storage.artifacts.animation import write_animation
 from degan.storage.artifacts.samples import SampleStream
 from degan.synthetic import membership, usefulness, withholding
 from degan.synthetic.card import DatasetCard, describe_copies
 from degan.synthetic.drawing import StoredGenerator
+from degan.synthetic.inputs import read
 from degan.synthetic.options import COMMAND, DrawOptions
 from degan.synthetic.reals import RealImages
 from degan.synthetic.replacer import Replacer
 from degan.synthetic.withholding import Note
+from degan.utils.option_checks import no_effect
 
 _WRITERS = {
     "png": samples.write_grid,
@@ -36,6 +38,7 @@ _WRITERS = {
 _FOR_DISPLAY = {"png": "a grid", "animation": "an animation"}
 # The utility classifier draws about this many samples in its whole training.
 _MAX_UTILITY_SAMPLES = 20_000
+_SAMPLES_FOR_BARS = 64
 _UNCHECKED = "--keep-copies without --dataset or --drop-copies"
 
 
@@ -77,7 +80,9 @@ def draw(sampler: StoredGenerator, options: DrawOptions, label: int | None, bala
         UsageError: the latents do not fit the generator, or are too few for an interpolation.
     """
     steps = options.interpolate
-    stream = SampleStream(options.draws, sampler.written_shape, (), sampler.classes, sampler.units, steps)
+    stream = SampleStream(
+        options.draws, sampler.written_shape, (), sampler.classes, sampler.units, steps, fps=options.fps
+    )
     if not options.is_chosen:
         labels = sampler.drawn if label is None else (label,)
         if steps is None:
@@ -89,20 +94,36 @@ def draw(sampler: StoredGenerator, options: DrawOptions, label: int | None, bala
     where = options.name("seeds" if options.seeds else "latents")
     if options.latents_file:
         where = options.spelling.format("latents", options.latents_file)
+    sources: tuple[str, ...] = ()
     if options.seeds:
         inputs = sampler.inputs_of_seeds(options.seeds, label)
     else:
         label_option = "--class" if options.spelling == COMMAND else "label="
-        inputs = sampler.inputs_of_latents(options.latents, label, where, label_option)
+        stored = read(options.latents, sampler.renderer.latent, where)
+        inputs, sources = sampler.inputs_of_latents(stored, label, where, label_option), stored.files
 
     count = len(inputs["latents"])
     if steps is None:
-        return replace(
-            stream, count=count, batches=_Repeatable(lambda: sampler.renderer.render(inputs)), seeds=options.seeds
-        )
+        batches = _Repeatable(lambda: sampler.renderer.render(inputs))
+        return replace(stream, count=count, batches=batches, seeds=options.seeds, sources=sources)
     if count < 2:
         raise UsageError(f"{where} gives one sample; {options.name('interpolate')} needs at least two")
     return replace(stream, count=count * steps, batches=_Repeatable(lambda: sampler.loop(inputs, steps)), is_loop=True)
+
+
+def without_bars(sampler: StoredGenerator, stream: SampleStream, options: DrawOptions, kind: str) -> SampleStream:
+    """Each file of a folder loses its own bars. Any other output has one shape. Raises UsageError."""
+    where = options.name("no_bars")
+    if sampler.settings.data.fit != "pad" or not stream.are_images:
+        raise no_effect(where, "the run has not padded its images (data.fit)")
+    if kind == "folder" and not options.is_sequence:
+        return replace(stream, has_own_bars=True)
+
+    typical = torch.cat([one.samples for one in sampler.batches(_SAMPLES_FOR_BARS, 0, sampler.drawn)])
+    common = bars.in_common(typical)
+    if not any(common):
+        raise UsageError(f"{where}: the samples have no bars in common; write a folder, where each keeps its own shape")
+    return replace(stream, common_bars=common, shape=tuple(common.removed_from(typical).shape[1:]))
 
 
 @reading_once()

@@ -23,6 +23,7 @@ from degan.models.conditional import cyclic_labels_per_batch
 from degan.settings.schema.models import OwnModel
 from degan.storage.artifacts.samples import Generated
 from degan.synthetic.inputs import Inputs, latents_of_seeds, rows_of
+from degan.synthetic.morphing import between_classes, can_morph
 from degan.trained.saved import Saved
 from degan.training.random_generators import seeded
 from degan.training.transfers import to_device
@@ -83,11 +84,23 @@ class Renderer:
 
     def _blended(self, row: Inputs) -> torch.Tensor:
         member = int(row.get("members", 0))
-        sample = self._alone(member, row["latents"], row["labels"])
         if not (weight := float(row.get("blends", 0))):
+            return self._alone(member, row["latents"], row["labels"])
+        sample = self._between_classes(member, row, weight)
+        if (next_member := int(row.get("next_members", member))) == member:
             return sample
-        other = self._alone(int(row.get("next_members", member)), row["latents"], row.get("next_labels", row["labels"]))
-        return torch.lerp(sample, other, weight)
+        return torch.lerp(sample, self._between_classes(next_member, row, weight), weight)
+
+    def _between_classes(self, member: int, row: Inputs, weight: float) -> torch.Tensor:
+        start, end = row["labels"], row.get("next_labels", row["labels"])
+        network = self.members[member].network
+        if start == end:
+            return self._alone(member, row["latents"], start)
+        if not can_morph(network):
+            first, second = (self._alone(member, row["latents"], label) for label in (start, end))
+            return torch.lerp(first, second, weight)
+        with between_classes(network, int(start), int(end), weight):
+            return self._alone(member, row["latents"], start)
 
     def _alone(self, member: int, latent: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
         latents, labels = self._companions

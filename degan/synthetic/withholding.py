@@ -7,7 +7,7 @@ flagged samples are a finding. It is then drawn again, without them:
 | --- | --- |
 | random samples | is replaced |
 | chosen seeds or latents | is left out |
-| an interpolation | refuses the draw |
+| an interpolation or a time-lapse | refuses the draw |
 """
 
 import itertools
@@ -63,13 +63,13 @@ def without_copies(
 
     # The weights of a warm start may have learnt images that this run holds out.
     check = copy_check(reals.as_all_trained(), sampler)
-    is_replaceable = not options.is_chosen and not options.interpolate
+    is_replaceable = not options.is_chosen and not options.is_sequence
     is_copy: list[bool] = []
     if not (sampler.has_copies and is_replaceable):
         count = CopyCount(check)
         is_copy = [flag for batch in _large_batches(stream.batches) for flag in count.flag(batch).tolist()]
         # The frames of an interpolation repeat a false alarm.
-        is_found = count.is_conclusive if options.interpolate else count.is_finding
+        is_found = count.is_conclusive if options.is_sequence else count.is_finding
         if not (is_found or sampler.has_copies):
             return stream
 
@@ -84,7 +84,7 @@ def without_copies(
     if not any(is_copy):
         note(f"{_FOUND}; none is among these samples, but the check misses some, so do not publish them")
         return stream
-    if options.interpolate or all(is_copy):
+    if options.is_sequence or all(is_copy):
         raise UsageError(
             f"{sum(is_copy):,} of {len(is_copy):,} samples are near-copies of training images, so nothing is written; "
             f"draw others, use an earlier step, or pass {way_out} and protect the samples like the data"
@@ -95,7 +95,8 @@ def without_copies(
     note(f"{_FOUND}, so the {left_out} are left out; the check misses some, so do not publish the samples")
     is_kept = [not flag for flag in is_copy]
     seeds = tuple(itertools.compress(stream.seeds, is_kept))
-    return replace(stream, count=sum(is_kept), seeds=seeds, batches=_selected(stream.batches, is_kept))
+    stream = replace(stream, seeds=seeds, sources=tuple(itertools.compress(stream.sources, is_kept)))
+    return replace(stream, count=sum(is_kept), batches=_selected(stream.batches, is_kept))
 
 
 def load_reals(sampler: StoredGenerator, data: Data | None, way_out: str, note: Note) -> RealImages | None:

@@ -14,7 +14,8 @@ from degan.planning.plan import plan
 from degan.settings.dotted import with_values
 from degan.settings.loading import FILE
 from launch.__main__ import main
-from tests.support.plans import FAR, Speed
+from peers.doctor.link import Link
+from tests.support.plans import Speed
 
 SOURCES = {
     "recipe": [True, True, False],
@@ -126,7 +127,7 @@ def test_a_value_of_an_earlier_recipe_stays(tmp_path, monkeypatch):
 
 
 def test_other_hosts_get_an_exchange_for_their_links_in_the_same_time(tmp_path, monkeypatch):
-    monkeypatch.setattr("launch.new._measure_links", lambda workers, log: [FAR])
+    monkeypatch.setattr("launch.new._measure_links", lambda workers, log: [Link(0.5, 1e5)])
     monkeypatch.setattr("launch.new._measure_speeds", lambda workers, device, log: [])
     stored_run(tmp_path / "first", {"peers": 2, "recipe_exchange": "update_parts"})
     assert main(["new", "--from", str(tmp_path / "first"), "--hosts", "a,b"]) == 0

@@ -1,23 +1,27 @@
-"""Writes interpolations as a GIF, WebP or MP4 that repeats without a jump.
+"""Writes interpolations and time-lapses as a GIF, WebP or MP4.
 
-A closed path has one sample in each frame. Open paths are shown side by side in a grid, forwards and then backwards.
+A closed path has one sample in each frame. Open paths are shown side by side in a grid, forwards and then backwards,
+so that they repeat without a jump. A time-lapse runs only forwards, and names the step of each frame.
 """
 
 import importlib
+import itertools
 import math
 from collections.abc import Iterator
 from dataclasses import replace
+from fractions import Fraction
 from pathlib import Path
 
 import numpy as np
 from PIL import Image
 
 from degan.errors import UsageError
+from degan.storage.artifacts.captions import captioned
 from degan.storage.artifacts.image_grids import PLOT_PIXELS, grid, magnification, tile_images
 from degan.storage.artifacts.samples import MAX_GRID_PIXELS, SampleStream
 from degan.utils.atomic import write_atomically
 
-FRAMES_PER_S = 25
+FRAMES_PER_S, TIME_LAPSE_FRAMES_PER_S = 25, 4
 # Players blur a small video when they enlarge it, and H.264 stores colour at half the resolution.
 _MIN_VIDEO_PIXELS = 256
 
@@ -37,17 +41,23 @@ def write_animation(path: Path, samples: SampleStream) -> None:
     is_streamed = is_video and samples.is_loop
     if not is_streamed and samples.count * _sample_pixels(samples) > MAX_GRID_PIXELS:
         other = "FILE.mp4" if samples.is_loop else "FILE.npz or a folder"
+        asked = "--time-lapse" if samples.steps else f"--interpolate {samples.columns}"
         raise UsageError(
-            f"--interpolate {samples.columns} gives {samples.count:,} samples, and this animation has at most "
+            f"{asked} gives {samples.count:,} samples, and this animation has at most "
             f"{MAX_GRID_PIXELS:,} pixels in all; draw fewer, or use {other}"
         )
 
+    fps = samples.fps or (TIME_LAPSE_FRAMES_PER_S if samples.steps else FRAMES_PER_S)
+
     def write(temporary: Path) -> None:
         if is_video:
-            _write_video(temporary, _frames(samples))
+            _write_video(temporary, _frames(samples), fps)
             return
         first, *others = map(Image.fromarray, _frames(samples))
-        frame_ms = 1000 // FRAMES_PER_S
+        # A GIF counts in units of 10 ms. Rounding the frames' times, and not their lengths, keeps the rate.
+        unit_ms = 10 if file_format == "GIF" else 1
+        times_ms = [unit_ms * round(1000 / unit_ms * number / fps) for number in range(len(others) + 2)]
+        frame_ms = [end - start for start, end in itertools.pairwise(times_ms)]
         first.save(
             temporary, file_format, save_all=True, append_images=others, duration=frame_ms, loop=0, lossless=True
         )
@@ -70,14 +80,20 @@ def _frames(samples: SampleStream) -> Iterator[np.ndarray]:
     assert samples.columns is not None, "the samples are paths"
     stacked = np.concatenate(list(arrays))
     by_frame = stacked.reshape(-1, samples.columns, *stacked.shape[1:]).swapaxes(0, 1)  # (frames, paths, *sample)
-    yield from map(frame, [*by_frame, *by_frame[-2:0:-1]])
+    if not samples.steps:
+        yield from map(frame, [*by_frame, *by_frame[-2:0:-1]])
+        return
+    # All frames get the width of the longest caption.
+    yield from captioned(np.stack(list(map(frame, by_frame))), [[f"step {step}"] for step in samples.steps])
 
 
-def _write_video(path: Path, frames: Iterator[np.ndarray]) -> None:
+def _write_video(path: Path, frames: Iterator[np.ndarray], fps: float) -> None:
     """Write H.264 in 4:2:0, which browsers and phones play. It needs even sides, so an odd one repeats its edge."""
     av = importlib.import_module("av")
     with av.open(str(path.absolute()), "w", format="mp4", options={"movflags": "+faststart"}) as container:
-        stream = container.add_stream("libx264", rate=FRAMES_PER_S, options={"crf": "16"})
+        stream = container.add_stream(
+            "libx264", rate=Fraction(float(fps)).limit_denominator(1001), options={"crf": "16"}
+        )
         stream.cctx.pix_fmt = "yuv420p"
         # PyAV converts by BT.601. Without this tag, players assume BT.709 for large frames.
         stream.cctx.colorspace = av.video.reformatter.Colorspace.ITU601

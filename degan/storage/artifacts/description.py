@@ -21,6 +21,7 @@ from degan.data import history, preprocessing
 from degan.data.formats import Formats
 from degan.data.history import read_summary
 from degan.data.preprocessing import Preprocessing
+from degan.data.proportions import generated_shape
 from degan.data.units import Units
 from degan.errors import DataError, SettingsError, UsageError
 from degan.migrations import decodings, exports
@@ -97,7 +98,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
         classes: the number of classes; 1 for a model without classes.
         class_names: in the order of the outputs; empty if the run does not record them.
         classes_digest: without `class_names`, the digest of the names, if a study's sites have reported it; else "".
-        sample_shape: as in `degan.data.base.Source`.
+        sample_shape: as in `degan.data.base.Source`. A file has the shape of a generator's outputs instead, which
+            differs for stretched images.
         inputs: empty for a custom model whose call has not been traced.
         scaling: a description of how values are scaled; "" if the run does not record it.
         units: what a generator's outputs stand for; unset for 8-bit images, and if that is unknown.
@@ -125,10 +127,18 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if self.kind == "classifier" and self.class_names and len(self.class_names) != self.classes:
             raise ValueError(f"it has {len(self.class_names)} names for {self.classes} classes")
+        if self.preprocessing.aspect and len(self.sample_shape) == 3:
+            channels, *sides = self.sample_shape
+            msgspec.structs.force_setattr(self, "sample_shape", (channels, min(sides), min(sides)))
+
+    @property
+    def stored_shape(self) -> tuple[int, ...]:
+        """The `sample_shape` of a file."""
+        return generated_shape(self.sample_shape, self.preprocessing.aspect)
 
     def as_dict(self) -> dict[str, Any]:
         """Convert to plain values, as stored in an export's JSON."""
-        return dict(json.loads(msgspec.json.encode(self)))
+        return dict(json.loads(msgspec.json.encode(self)), sample_shape=list(self.stored_shape))
 
     def as_metadata(self) -> dict[str, str]:
         """A file's metadata: the full description, and separate entries for what most programs need."""
@@ -136,7 +146,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
         if self.classes_digest:
             metadata[class_digest.KEY] = self.classes_digest
         if self.sample_shape:
-            metadata["sample_shape"] = json.dumps(self.sample_shape)
+            metadata["sample_shape"] = json.dumps(self.stored_shape)
             metadata |= {"scaling": self.scaling} if self.scaling else {}
         return metadata | {KEY: json.dumps(self.as_dict())}
 

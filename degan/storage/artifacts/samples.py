@@ -10,7 +10,8 @@ and always has 8 bits.
 
 import contextlib
 import csv
-import itertools
+import filecmp
+import functools
 import math
 import os
 import re
@@ -20,7 +21,7 @@ import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import IO, Self
 
 import numpy as np
@@ -33,6 +34,7 @@ from degan.data.folder.label_lists import SINGLE_CLASS
 from degan.data.proportions import resized_to
 from degan.data.units import WINDOW_KEY, Units
 from degan.errors import UsageError
+from degan.storage.artifacts import bars, captions
 from degan.storage.artifacts.class_names import safe_folder_names
 from degan.storage.artifacts.image_grids import grid, magnification, save_png, tile_images, to_uint8
 from degan.storage.artifacts.tiff import save_tiff
@@ -43,7 +45,9 @@ _COLUMNS = "file_name", "label", "class_index"
 MAX_GRID_PIXELS = Image.MAX_IMAGE_PIXELS or 89_478_485  # Larger images are refused by Pillow and others.
 MAX_PLOT_POINTS = 1_000_000
 _BLOCK_BYTES = 4096  # A file occupies whole blocks.
+_MAX_STEM_BYTES = 200
 _IMAGE_NAME = re.compile(r"[0-9]{6,}\.(png|tif)")
+_ANY_NAME = re.compile(r"[\w .-]+\.(png|tif)")
 
 
 class Generated(Batch):
@@ -70,6 +74,11 @@ class SampleStream:
         columns: the samples in a row of a grid; None for a square grid.
         is_loop: whether the rows are the legs of one closed path; else each is a path of its own.
         seeds: each sample's own seed, which names its file; empty if they have none.
+        sources: the image that each sample reconstructs, which names its file; empty if they have none.
+        steps: in a time-lapse, the step of each column.
+        fps: the frames a second of an animation; None for the default.
+        common_bars: what is cut off each sample, which leaves `shape`.
+        has_own_bars: whether each sample loses its own bars instead, so that the shapes differ.
     """
 
     count: int
@@ -80,6 +89,11 @@ class SampleStream:
     columns: int | None = None
     is_loop: bool = False
     seeds: Sequence[int] = ()
+    sources: Sequence[str] = ()
+    steps: Sequence[int] = ()
+    fps: float | None = None
+    common_bars: bars.Bars | None = None
+    has_own_bars: bool = False
 
     @property
     def are_images(self) -> bool:
@@ -94,7 +108,11 @@ class SampleStream:
     def arrays(self) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """The batches as they are stored: (batch, H, W, C) or float32 (batch, 2), and int64 (batch,)."""
         for samples, labels in self.batches:
-            yield self._stored(samples), labels.numpy()
+            if not self.has_own_bars:
+                yield self._stored(samples), labels.numpy()
+                continue
+            for image, label in zip(samples, labels, strict=True):
+                yield self._in_units(bars.of_image(image).removed_from(image)[None]), label[None].numpy()
 
     @property
     def named_arrays(self) -> Iterator[dict[str, np.ndarray]]:
@@ -105,7 +123,11 @@ class SampleStream:
             yield {self.name: self._stored(batch.samples)} | arrays
 
     def _stored(self, samples: torch.Tensor) -> np.ndarray:
-        samples = resized_to(samples, self.shape)
+        if self.common_bars is not None:
+            samples = self.common_bars.removed_from(samples)
+        return self._in_units(resized_to(samples, self.shape))
+
+    def _in_units(self, samples: torch.Tensor) -> np.ndarray:
         if self.units is not None:
             return self.units.restore(samples.cpu().float().numpy()).transpose(0, 2, 3, 1)
         return to_uint8(samples) if self.are_images else samples.cpu().numpy()
@@ -115,6 +137,7 @@ class SampleStream:
         """The arrays of an .npz file that are known before any sample is drawn."""
         names = {"class_names": np.array(self.classes, dtype=np.str_)} if self.classes else {}
         seeds = {"seeds": np.array(self.seeds, np.int64)} if self.seeds else {}
+        names |= {"files": np.array(self.sources, np.str_)} if self.sources else {}
         return names | seeds | ({WINDOW_KEY: np.array(self.units.window, np.float64)} if self.units else {})
 
     @property
@@ -127,10 +150,39 @@ class SampleStream:
         return safe_folder_names(self.classes) or [SINGLE_CLASS]
 
     def file_name(self, number: int) -> str:
-        """The name of a sample's image file; the names sort as the numbers do. A sample with a seed is named by it."""
+        """The name of a sample's image file: by its seed or its source, or else so that the names sort in order."""
+        if self.sources:
+            return self._source_stems[number] + self.suffix
         if self.seeds:
             return f"{self.seeds[number]:06d}{self.suffix}"
         return f"{number:0{max(6, len(str(self.count - 1)))}d}{self.suffix}"
+
+    @functools.cached_property
+    def _source_stems(self) -> list[str]:
+        """The sources' names, with as many of their folders as tell them apart; else with their rows."""
+        paths = [PurePosixPath(name.replace("\\", "/")) for name in self.sources]
+        for depth in range(max(len(path.parts) for path in paths)):
+            stems = [_safe_stem([*path.parts[-1 - depth : -1], path.stem]) for path in paths]
+            if len({stem.casefold() for stem in stems}) == len(stems):
+                return stems
+        return [f"{_safe_stem([path.stem])}-{row}" for row, path in enumerate(paths)]
+
+    def caption(self, number: int, label: int) -> list[str]:
+        """The lines under a sample of a grid; none unless the samples have seeds or steps."""
+        if self.steps:
+            return [f"step {self.steps[number % len(self.steps)]}"]
+        if not self.seeds:
+            return []
+        lines = [f"seed {self.seeds[number]}"]
+        if self.classes:
+            lines.append(self.classes[label] if captions.can_show(self.classes[label]) else f"class {label}")
+        return lines
+
+
+def _safe_stem(parts: Sequence[str]) -> str:
+    """One name that no file system or spreadsheet misreads."""
+    stem = re.sub(r"[^\w .-]", "_", "-".join(parts)).lstrip(" .-")
+    return stem.encode()[-_MAX_STEM_BYTES:].decode(errors="ignore") or "image"
 
 
 def write_grid(path: Path, samples: SampleStream) -> None:
@@ -144,13 +196,22 @@ def write_grid(path: Path, samples: SampleStream) -> None:
     if samples.are_images:
         _, height, width = samples.shape
         factor = magnification(height, width)
-        tiles = MAX_GRID_PIXELS // ((height * factor + 1) * (width * factor + 1))
+        height, width = height * factor, width * factor
+        if samples.caption(0, 0):
+            height, width = height + 3 * captions.LINE_PIXELS, max(width, captions.MAX_WIDTH_PIXELS)
+        tiles = MAX_GRID_PIXELS // ((height + 1) * (width + 1))
         max_count = tiles if samples.columns else _max_grid_samples(tiles)
     if samples.count > max_count:
-        asked = f"--interpolate, {samples.count} samples in all" if samples.columns else f"{samples.count} samples"
+        asked = (
+            f"--interpolate, {samples.count} samples in all"
+            if samples.columns and not samples.steps
+            else f"{samples.count} samples"
+        )
         raise UsageError(f"{asked}: one grid shows at most {max_count}; use FILE.npz or a folder for more")
     path.parent.mkdir(parents=True, exist_ok=True)
-    stacked = np.concatenate([array for array, _ in replace(samples, units=None).arrays])
+    stacked, labels = map(np.concatenate, zip(*replace(samples, units=None).arrays, strict=True))
+    if samples.are_images and samples.caption(0, 0):
+        stacked = captions.captioned(stacked, [samples.caption(*one) for one in enumerate(labels.tolist())])
     columns = samples.columns or _grid_columns(samples.count)
     save_png(path, tile_images(stacked, columns) if samples.are_images else grid(stacked, 1))
 
@@ -206,8 +267,9 @@ def _write_header(file: IO[bytes], first: np.ndarray, count: int) -> None:
 
 
 def write_folder(path: Path, samples: SampleStream) -> None:
-    """Write one file per sample into a folder that has no samples yet; with classes also `metadata.csv`.
+    """Write one file per sample into a folder; with classes also `metadata.csv`.
 
+    Numbered samples need a folder without any. Those with a seed or a source may join others, but replace none.
     Other files in the folder are left alone, including a user's `metadata.csv`; see `has_user_labels`.
 
     Raises:
@@ -215,22 +277,57 @@ def write_folder(path: Path, samples: SampleStream) -> None:
         OSError: a file cannot be written.
     """
     check_images(samples)
-    if path.exists() and (old := [name for name in os.listdir(path) if _IMAGE_NAME.fullmatch(name)]):
+    is_named = bool(samples.seeds or samples.sources)
+    if not is_named and path.exists() and (old := [name for name in os.listdir(path) if _IMAGE_NAME.fullmatch(name)]):
         raise UsageError(
             f"{path} has {len(old)} samples already, such as {min(old)}; choose another --out or remove them"
         )
 
     may_replace_labels = not has_user_labels(path)
+    earlier_rows = _rows_of_present_files(path) if is_named and may_replace_labels else []
     label_files = [LABELS_FILE] if samples.classes and may_replace_labels else []
-    with _staging_folder(
-        path, lambda: itertools.chain(map(samples.file_name, range(written)), label_files)
-    ) as temporary:
+    present: set[str] = set()
+
+    def new_names() -> Iterator[str]:
+        yield from (name for name in map(samples.file_name, range(written)) if name not in present)
+        yield from label_files
+
+    with _staging_folder(path, new_names) as temporary:
         written = _write_images(temporary, samples, path, in_folders=False)
+        if is_named:
+            present = _equal_files(temporary, path, map(samples.file_name, range(written)))
         if not label_files:
             (temporary / LABELS_FILE).unlink()
-        if may_replace_labels:
+        elif earlier_rows:
+            _add_rows(temporary / LABELS_FILE, earlier_rows)
+        if may_replace_labels and not earlier_rows:
             # Stale labels of deleted samples would be mistaken for the labels of the new samples.
             (path / LABELS_FILE).unlink(missing_ok=True)
+
+
+def _equal_files(temporary: Path, path: Path, names: Iterable[str]) -> set[str]:
+    """Those of the new files that the folder has already. Raises UsageError: it has another file of such a name."""
+    present = {name for name in names if os.path.lexists(path / name)}
+    for name in sorted(present):
+        if not ((path / name).is_file() and filecmp.cmp(temporary / name, path / name, shallow=False)):
+            raise UsageError(f"{path / name} exists already, and is another image; choose another --out or remove it")
+    return present
+
+
+def _read_rows(table: Path) -> list[list[str]]:
+    with open(table, encoding="utf-8", newline="") as file:
+        return list(csv.reader(file))[1:]
+
+
+def _rows_of_present_files(path: Path) -> list[list[str]]:
+    rows = _read_rows(path / LABELS_FILE) if (path / LABELS_FILE).is_file() else []
+    return [row for row in rows if (path / row[0]).is_file()]
+
+
+def _add_rows(table: Path, rows: list[list[str]]) -> None:
+    by_name = {row[0]: row for row in (*rows, *_read_rows(table))}
+    with open(table, "w", encoding="utf-8", newline="") as file:
+        csv.writer(file, lineterminator="\n").writerows([_COLUMNS, *sorted(by_name.values())])
 
 
 def has_user_labels(path: Path) -> bool:
@@ -242,7 +339,7 @@ def has_user_labels(path: Path) -> bool:
         open(path / LABELS_FILE, encoding="utf-8", newline="") as file,
     ):
         rows = csv.reader(file)
-        return tuple(next(rows, ())) != _COLUMNS or not all(row and _IMAGE_NAME.fullmatch(row[0]) for row in rows)
+        return tuple(next(rows, ())) != _COLUMNS or not all(row and _ANY_NAME.fullmatch(row[0]) for row in rows)
     return True
 
 
