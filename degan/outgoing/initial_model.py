@@ -5,6 +5,7 @@ as `degan.outgoing.site_files` allows. The list of samples goes along only if bo
 workers must then hold out the same images.
 """
 
+import json
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
@@ -12,16 +13,19 @@ from typing import NamedTuple
 
 import degan.settings
 from degan.errors import UsageError, os_errors
-from degan.outgoing.site_files import HISTORY, MANIFEST, SiteFiles
+from degan.outgoing.site_files import HISTORY, MANIFEST, Blocks, SiteFiles
 from degan.settings import Experiment
 from degan.storage.runs.folder import DATA, SETTINGS, worker_folders
 from degan.storage.runs.initial_weights import copy_in, frozen_files, has_checkpoint, locate
+from degan.storage.runs.lines import read_object
+from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.storage.runs.ranking import CHECKPOINTS
 from degan.storage.runs.snapshots import FOLDER as SNAPSHOTS
 from degan.utils.paths import expand
 
 # The name of the folder into which the files are written.
 FOLDER = "initial-model"
+_NETWORK_VALUES = ("sample_shape", "classes", CLASS_NAMES)
 
 
 class InitialModel(NamedTuple):
@@ -99,6 +103,13 @@ def _files_of(model: Path) -> Iterator[Path]:
         yield from _files_of(locate(home))
 
 
+def _of_networks(manifest: Path) -> bytes:
+    """A manifest without the values that describe a site's data or its training."""
+    whole = read_object(manifest)
+    values = {key: value for key, value in whole.get("values", {}).items() if key in _NETWORK_VALUES}
+    return json.dumps({"agreed": whole.get("agreed", {}), "values": values}).encode()
+
+
 def _read(settings: Experiment, root: Path, paths: set[Path]) -> dict[str, bytes]:
     """What may leave of those files that exist. Raises UsageError."""
     with os_errors(f"init_from: cannot read {root}"):
@@ -110,7 +121,10 @@ def _read(settings: Experiment, root: Path, paths: set[Path]) -> dict[str, bytes
         if site.has_own_data or not settings.splits_one_dataset:
             names = [name for name in names if name.name not in (HISTORY, DATA)]
 
-        contents = site.contents(names) if site.has_own_data else dict.fromkeys(names)
+        contents: dict[Path, Blocks | None] = dict.fromkeys(names)
+        if site.has_own_data:
+            contents = site.contents([name for name in names if name.name != MANIFEST])
+            contents |= {name: [_of_networks(root / name)] for name in names if name.name == MANIFEST}
         if damaged := [name for name in names if name.suffix == ".safetensors" and name not in contents]:
             raise UsageError(f"init_from: {root / damaged[0]} is not a readable .safetensors file; name a run folder")
         return {

@@ -49,6 +49,7 @@ def restricted(draft: Draft) -> Draft:
 
     blocks = with_values(draft.blocks, {"conditional": _is_conditional(draft)})
     if DINOV2 in draft.machine.missing_weights:
+        # The run could not start.
         blocks = _without_metrics(blocks, "dinov2", "fd_dinov2")
     return dataclasses.replace(draft, blocks=consistent(blocks), open_keys=frozenset(keys))
 
@@ -84,7 +85,9 @@ def _without_metrics(blocks: Blocks, *names: str) -> Blocks:
 def fit(draft: Draft, kind: Kind) -> Draft:
     """Fit a `restricted` draft's networks, exchange and length. Raises UsageError."""
     options = draft.options
-    fitted = networks.fit(draft, kind)
+    # Timing the networks can take a minute.
+    has_open_choices = set(options.changes) - {"size", "hosts", "fit"} or "data.batch_size" in (draft.open_keys or ())
+    fitted = networks.fit(draft, kind) if has_open_choices else draft
     # The notes explain choices, and give advice on the images.
     has_choices = "images" in options.changes and bool(draft.blocks.get("recipe"))
     draft = dataclasses.replace(fitted, notes=fitted.notes if has_choices else draft.notes, open_keys=None)

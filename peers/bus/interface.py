@@ -318,7 +318,10 @@ class Bus(Protocol):
         """By run and worker, this node's readable marks of a name; "" for the finish marks. Raises as `publish`."""
 
     def put_notice(self, line: str, seconds: int | None = None) -> None:
-        """Write a notice for the peers' logs that says why this worker was refused. Needs no lease, and never fails."""
+        """Write a notice for the peers' logs that says why this worker was refused. Needs no lease, and never fails.
+
+        An empty one is not logged. It says that this worker is here, and cannot begin without a peer's help.
+        """
 
     def get_notices(self) -> Mapping[int, str]:
         """Return each peer's notice (`put_notice`), as of the last `get_leases` call. A new lease deletes a notice."""

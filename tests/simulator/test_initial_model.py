@@ -42,7 +42,7 @@ def test_one_holder_suffices_also_for_a_host_that_replaces_another(tmp_path, hol
 def test_without_a_holder_no_worker_trains(tmp_path):
     def story(run):
         hosts = run.machines(2)
-        run.start(hosts, 2, "--set", "init_from=/nowhere", "--set", "connect_timeout_s=100000")
+        run.start(hosts, 2, "--set", "init_from=/nowhere", "--set", "connect_timeout_s=20")
         run._await(lambda: not any(host.is_running for host in hosts), END_S, "no end")
         assert all(host.outcome == 2 and not host.steps and host.has_said("init_from: ") for host in hosts)
 

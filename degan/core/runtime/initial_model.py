@@ -28,7 +28,7 @@ from peers.membership.rendezvous import SEEN_S
 KIND = "initial_model"
 # A chunk must cross a slow link within the socket's timeout.
 CHUNK_BYTES = 2**19
-NOTICE = "it lacks the initial model (init_from), and waits for a worker that has it"
+# How long the peers see that a worker still waits. If all wait, none has the model.
 NOTICE_S = 5
 
 
@@ -72,7 +72,7 @@ def _await_holder(
 ) -> InitialModel | None:
     others = [peer for peer in range(settings.workers) if peer != bus.worker]
     for _ in Wait(settings.connect_timeout_s):
-        bus.put_notice(NOTICE, NOTICE_S)
+        bus.put_notice("", NOTICE_S)
         for peer, lease in sorted(live_leases(bus).items()):
             with contextlib.suppress(BusError, MessageError):
                 if model := fetch(bus, peer, lease.incarnation, check_cancelled):
@@ -82,7 +82,7 @@ def _await_holder(
         check_cancelled()
 
         notices = bus.get_notices()
-        if all(notices.get(peer) == NOTICE for peer in others):
+        if all(notices.get(peer) == "" for peer in others):
             # The others must see this worker's notice too.
             time.sleep(SEEN_S)
             break

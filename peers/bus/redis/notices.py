@@ -48,7 +48,8 @@ class Notices:
         if line is not None:
             text = printable(bytes(line), MAX_CHARACTERS)
             self.present = {**self.present, peer: text}
-            self._log(f"worker {peer} was refused, and reports: {text}")
+            if text:
+                self._log(f"worker {peer} was refused, and reports: {text}")
 
     def note_clock(self, lease: Lease) -> None:
         """Log a large clock skew. Only a lease renewed since the last poll carries a current timestamp."""

@@ -1,5 +1,7 @@
 """The files that take an initial model to another machine."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import numpy as np
@@ -8,8 +10,10 @@ import yaml
 from safetensors.numpy import load_file, save_file
 
 import degan.settings
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime import initial_model as transfer
 from degan.outgoing.initial_model import InitialModel, pack
+from degan.storage.runs import named_classes
 from degan.storage.runs.initial_weights import locate
 from launch.__main__ import main
 from peers.errors import MessageError
@@ -28,6 +32,7 @@ def earlier_run(folder, split):
         checkpoint.mkdir(parents=True)
         tensors = {f"{name}.weight": np.full(2, worker, np.float32) for name in ("generator", "discriminator")}
         save_file(tensors, checkpoint / "model.safetensors")
+        (checkpoint / "manifest.json").write_text('{"values": {"class_names": ["a"], "data_summary": "private"}}')
         for name in (checkpoint / "optimiser.safetensors", f"w{worker}/samples.json", f"w{worker}/reals.png"):
             (folder / name).write_text("private")
     (folder / "experiment.yaml").write_text(degan.settings.dump(settings_of(split)))
@@ -42,8 +47,10 @@ def test_a_receiver_finds_the_same_weights_and_nothing_of_a_site(tmp_path, befor
     shared, own = load_file(locate(path)), load_file(locate(path, 0))
     assert (shared["generator.weight"][0], own["generator.weight"][0]) == (1, 0)
     assert ("discriminator.weight" in shared | own) == (before == "iid")
-    others = {name for name in model.files if not name.endswith("model.safetensors")}
+    others = {name for name in model.files if "/checkpoints/" not in name}
     assert others == ({"w0/samples.json", "w1/samples.json"} if before == after == "iid" else set())
+    assert named_classes.from_weights(locate(path)) == ("a",)
+    assert before == "iid" or not any(b"private" in content for content in model.files.values())
 
 
 def test_a_model_crosses_the_bus_in_chunks_and_stays_in_its_folder():
@@ -57,6 +64,22 @@ def test_a_model_crosses_the_bus_in_chunks_and_stays_in_its_folder():
         transfer.offer(bus, InitialModel("m", {name: b""}))
         with pytest.raises(MessageError):
             transfer.fetch(bus, 1, "a", lambda: None)
+
+
+@pytest.mark.slow
+def test_workers_that_all_lack_the_model_do_not_wait_for_their_timeout(tmp_path, redis_url):
+    settings = settings_of(name="no-holder", init_from="nowhere", peers=[redis_url] * 2, connect_timeout_s=600)
+    lines, deadline = [], time.monotonic() + 60
+
+    def check():
+        assert time.monotonic() < deadline
+
+    def receive(worker):
+        return transfer.receive(settings, worker, tmp_path / f"w{worker}", outgoing_of(settings), lines.append, check)
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(receive, range(2))) == [None, None]
+    assert not [line for line in lines if "refused" in line]
 
 
 def test_containers_get_the_model(tmp_path, monkeypatch, capsys):

@@ -104,11 +104,11 @@ def test_a_projection_takes_its_classes_from_folders_and_names_its_reconstructio
 
 
 def test_a_loop_between_two_classes_passes_through_the_generator(run):
-    loop = draw(run, latents={"latents": np.ones((2, 4)), "labels": [0, 1]}, interpolate=4)["images"].astype(int)
+    loop = draw(run, latents={"latents": np.zeros((2, 4)), "labels": [0, 1]}, interpolate=4)["images"].astype(int)
     network = Saved.load(run.folder, None).network
     with torch.no_grad():
         shift = torch.lerp(*network.places.weight, 0.25)
-        expected = (network.network(1 + shift[None])[0].permute(1, 2, 0).numpy() + 1) * 127.5
+        expected = (network.network(shift[None])[0].permute(1, 2, 0).numpy() + 1) * 127.5
     assert np.abs(loop[1] - expected).max() < 1 < np.abs(loop[1] - (3 * loop[0] + loop[4]) / 4).max()
 
 
@@ -157,7 +157,8 @@ def test_an_animation_has_its_frame_rate(run, tmp_path, suffix):
 def test_a_time_lapse_has_the_same_latents_at_each_step(run, tmp_path):
     found = draw(run, seeds=[4, 5], time_lapse=True, out=tmp_path / "film.gif")
     steps = sorted(set(found["steps"].tolist()))
-    assert steps[-3:] == [1, 2, 3] and Image.open(tmp_path / "film.gif").n_frames == len(steps)
+    with Image.open(tmp_path / "film.gif") as film:
+        assert steps == [0, 1, 2, 3] and film.n_frames == len(steps)
     for step in steps:
         assert np.array_equal(found["images"][found["steps"] == step], draw(run, seeds=[4, 5], step=step)["images"])
     assert len(np.unique(found["images"], axis=0)) == len(found["images"])

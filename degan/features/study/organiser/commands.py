@@ -451,15 +451,22 @@ class Organiser:
             digests = {one.code for one in submitted}
             digests |= {digest for one in current for digest in (one.weights, one.manifest)}
             files = [path for path in map(self.queue.file, sorted(digests)) if path.is_file()]
+            invited = [
+                path for path in map(self.queue.file, study_folder.invited_weights(self.folder)) if path.is_file()
+            ]
             signed = {one.number: self.queue.signed(one.number) for one in submitted}
             try:
                 self._update_users(relay, log)
                 if signed_index := self.queue.signed_index():
-                    relay.publish(signed_index, signed, files)
+                    relay.publish(signed_index, signed, files, invited)
                     write_atomically(self.queue.published_file, str(index.serial))
             except redis.RedisError as error:
                 fix = f"the change is saved, and degan status {self.file} sends it"
                 raise UsageError(f"the relay did not accept the queue: {relay.explain(error)}; {fix}") from None
+            try:
+                relay.put_files(invited)
+            except redis.RedisError as error:
+                log.warn(f"warning: the relay lacks the initial weights, so send them yourself: {relay.explain(error)}")
 
     def _has_lost_state(self, relay: RelayQueue) -> bool:
         """Whether the relay lacks an index or a site's answer that it once had."""

@@ -130,6 +130,9 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
 
     study_folder.warn_if_one_dataset(experiment, log)
     study_folder.store_inputs(folder, experiment.name, custom, weights, log)
+    if experiment.init_from:
+        with study_folder.folder_errors(folder):
+            organiser.queue.attach(initial_weights.locate(experiment.init_from).read_bytes())
     study_folder.save(experiment, folder, passwords, log, is_withdrawal=has_new_key)
     if has_new_key:
         _save_key(folder, run_key, log)
@@ -143,8 +146,10 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
     if custom is not None and custom.is_script:
         log.log(f"every site runs: {study_code.command_of(custom, experiment.script.arguments)}")
     if experiment.init_from:
-        log.log(f"send the initial weights too: {initial_weights.locate(experiment.init_from)} (sha256 {weights})")
-    log.log(f"there: degan join {path.name} --root THEIR-DATA{' --init-from FILE' if weights else ''}")
+        log.log(
+            f"the sites take the initial weights from the relay: {initial_weights.locate(experiment.init_from)} (sha256 {weights})"
+        )
+    log.log(f"there: degan join {path.name} --root THEIR-DATA{' --init-from relay' if weights else ''}")
     log.log(f"or, for all experiments that you submit: degan serve {path.name} --root THEIR-DATA")
 
 

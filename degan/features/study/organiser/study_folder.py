@@ -105,6 +105,11 @@ def _inputs_by_name(folder: Path) -> dict[str, ExperimentInputs]:
     return dict.fromkeys(names, _newest_inputs(folder))
 
 
+def invited_weights(folder: Path) -> list[str]:
+    """The digests of the initial weights in the invitations. Raises UsageError."""
+    return sorted({inputs.weights for inputs in _inputs_by_name(folder).values() if inputs.weights})
+
+
 def store_inputs(folder: Path, name: str, code: StudyCode | None, weights: str | None, log: Log) -> None:
     """Store an experiment's inputs for later commands; `weights=None` keeps the stored digest. Raises UsageError."""
     by_name = _inputs_by_name(folder)

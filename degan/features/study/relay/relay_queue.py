@@ -257,26 +257,35 @@ class RelayQueue:
     def rules(self) -> str:
         return "\n".join(self.client.acl_list())
 
-    def publish(self, index: bytes, experiments: Mapping[int, bytes], files: Sequence[Path]) -> None:
-        """Make the relay's queue equal to these records and files. The index comes last. Raises OSError too."""
+    def publish(
+        self, index: bytes, experiments: Mapping[int, bytes], files: Sequence[Path], kept: Sequence[Path] = ()
+    ) -> None:
+        """Make the relay's queue equal to these records and files, but for `kept` files. The index comes last.
+
+        Raises OSError too.
+        """
         # Delete unused files first: a full relay refuses all writes.
-        needed = tuple(f"{PREFIX}file:{path.name}:".encode() for path in files)
+        needed = tuple(f"{PREFIX}file:{path.name}:".encode() for path in (*files, *kept))
         if unused := [key for key in self.client.keys(f"{PREFIX}file:*") if not key.startswith(needed)]:
             self.client.delete(*unused)
 
         for number, signed in experiments.items() - self.experiments(experiments).items():
             self._set(_experiment_key(number), signed)
 
+        self.put_files(files)
+        # A site that still has more leaves its copy again.
+        for copy_key in self.copy_keys():
+            self.client.delete(copy_key)
+        self._set(INDEX, index)
+
+    def put_files(self, files: Sequence[Path]) -> None:
+        """Attach files that are named by their digest. Raises OSError too."""
         for path in files:
             with open(path, "rb") as file:
                 for chunk_index, content in enumerate(iter(lambda: file.read(CHUNK_BYTES), b"")):
                     key = f"{PREFIX}file:{path.name}:{chunk_index}"
                     if self._get(key) != content:
                         self._set(key, content)
-        # A site that still has more leaves its copy again.
-        for copy_key in self.copy_keys():
-            self.client.delete(copy_key)
-        self._set(INDEX, index)
 
 
 def _decode_states(packed: bytes) -> dict[int, SiteState]:

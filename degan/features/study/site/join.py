@@ -21,7 +21,7 @@ from degan.features.study import invitation, study_code
 from degan.features.study.disclosure import approver_page, disclosure
 from degan.features.study.options import override
 from degan.features.study.service.queue_reader import WithdrawalWatch
-from degan.features.study.site import join_check, seat
+from degan.features.study.site import join_check, relay_weights, seat
 from degan.migrations import studies
 from degan.settings import Experiment, code_option, script
 from degan.settings.loading import FILE
@@ -71,7 +71,7 @@ def run(
         overrides: more settings of this site, as `a.b=c`.
         code: the file with the networks or the data, if the experiment needs one.
         is_check: only check that the site could take part.
-        init_from: the study's initial weights, if it has any.
+        init_from: the study's initial weights, if it has any; `relay` fetches them.
         labels: the site's names of classes, as `SPELLING=CLASS`.
         script_words: this site's arguments of the study's script, appended to the study's arguments.
         page: a file in which to describe what the study sends, for the person who approves it at the site.
@@ -89,7 +89,11 @@ def run(
         settings = Path(secrets) / FILE
         code, review_hint = _resolve_code(invited, code, log)
         study_overrides = seat.study_overrides(invited, Path(secrets), root)
-        site_overrides = [*overrides, *seat.label_overrides(labels), *_weights_override(invited, init_from, overrides)]
+        weights = init_from
+        if init_from == relay_weights.FROM_RELAY and invited.weights_sha256:
+            as_invited = degan.settings.load(settings, study_overrides, code=code)
+            weights = str(relay_weights.fetch(invited, as_invited, folder.parent, log))
+        site_overrides = [*overrides, *seat.label_overrides(labels), *_weights_override(invited, weights, overrides)]
         all_overrides = [*study_overrides, *site_overrides]
         try:
             experiment = degan.settings.load(settings, all_overrides, code=code)
@@ -243,8 +247,8 @@ def _weights_override(invited: invitation.Invitation, init_from: str | None, ove
     if init_from is None:
         if expected:
             raise UsageError(
-                f"the study starts from initial weights (sha256 {expected}); ask the organiser for the file, and "
-                "add --init-from FILE"
+                f"the study starts from initial weights (sha256 {expected}); if you agree, add --init-from relay to "
+                "fetch them, or name your copy by --init-from FILE"
             )
         return []
     if not expected:

@@ -1,6 +1,7 @@
 """What a site checks before it takes part: the study's code, its initial weights, and the way to the relay."""
 
 import hashlib
+import os
 import re
 from pathlib import Path
 
@@ -89,6 +90,17 @@ def test_a_site_needs_the_initial_weights_of_the_invitation(study, started):
     assert main(["join", "berlin", "--init-from", "same"]) == 2 and not started
     assert main(["join", "hamburg", "--init-from", "same"]) == 0
     assert degan.settings.load("smoke", settings_of(started[0])[-1:]).init_from == str(Path("same").absolute())
+
+
+def test_a_site_that_agrees_takes_the_initial_weights_from_the_relay(make, started, capsys):  # noqa: F811
+    study = make()
+    study.relay()
+    Path("first.safetensors").write_bytes(weights := os.urandom(700_000))
+    edit(study, "device: cpu", "device: cpu\ninit_from: first.safetensors")
+    study.invite("hamburg")
+    assert main(["join", "hamburg"]) == 2 and "--init-from relay" in capsys.readouterr().err and not started
+    assert main(["join", "hamburg", "--init-from", "relay"]) == 0
+    assert Path(degan.settings.load("smoke", settings_of(started[0])[-1:]).init_from).read_bytes() == weights
 
 
 def test_the_leader_is_told_of_initial_weights_that_have_changed_or_are_incomplete(study, capsys):
