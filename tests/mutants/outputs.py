@@ -45,7 +45,7 @@ MUTANTS = (
     Mutant(
         "a loop jumps between classes",
         "degan/synthetic/interpolation.py",
-        "fractions if is_faded else",
+        "fractions if is_blended else",
         "fractions if False else",
         "tests/degan/synthetic/test_seeds.py::test_a_loop_passes_its_samples_and_has_no_jump",
     ),

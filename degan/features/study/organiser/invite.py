@@ -146,9 +146,8 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
     if custom is not None and custom.is_script:
         log.log(f"every site runs: {study_code.command_of(custom, experiment.script.arguments)}")
     if experiment.init_from:
-        log.log(
-            f"the sites take the initial weights from the relay: {initial_weights.locate(experiment.init_from)} (sha256 {weights})"
-        )
+        file = initial_weights.locate(experiment.init_from)
+        log.log(f"the sites can take the initial weights from the relay: {file} (sha256 {weights})")
     log.log(f"there: degan join {path.name} --root THEIR-DATA{' --init-from relay' if weights else ''}")
     log.log(f"or, for all experiments that you submit: degan serve {path.name} --root THEIR-DATA")
 
