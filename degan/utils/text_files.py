@@ -1,8 +1,4 @@
-"""Reads all of the user's text files: any line endings, UTF-8 or UTF-16.
-
-Legacy code pages (Windows-1252, GBK, ...) cannot be told apart, and each decodes a file differently. So invalid UTF-8
-is refused, with its line and the fix.
-"""
+"""Reads the user's text files, with any line endings. All but the tables of data must be UTF-8 or UTF-16."""
 
 import csv
 import json
@@ -48,19 +44,19 @@ def read_bytes(path: Path, where: str, max_bytes: int = -1) -> bytes:
     return content
 
 
-def decode_text(content: bytes, where: str, encoding: str | None = None, errors: str = "strict") -> str:
+def decode_text(content: bytes, where: str, encoding: str | None = None) -> str:
     """Decode a file's content as `read` does. Without `encoding`, a BOM or the zeros of UTF-16 name it."""
     try:
-        text = content.decode(encoding or json.detect_encoding(content), errors)
+        text = content.decode(encoding or json.detect_encoding(content))
     except UnicodeError:
-        raise decoding_error(content, where) from None
+        raise _decoding_error(content, where) from None
     if "\0" in text:
-        raise decoding_error(content, where)
+        raise _decoding_error(content, where)
     # Concatenated files have BOMs in the middle.
     return text.replace("\ufeff", "").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def decoding_error(content: bytes, where: str) -> UsageError:
+def _decoding_error(content: bytes, where: str) -> UsageError:
     """Say where a file is not UTF-8, without quoting it."""
     valid = re.split("[\udc80-\udcff]", content.decode(errors="surrogateescape"), maxsplit=1)[0].encode()
     if b"\0" in content or valid == content:

@@ -33,7 +33,7 @@ from degan.data.folder.tree import Columns, Folder, ImageFile, is_parquet_list, 
 from degan.data.guesses import Guesses, line
 from degan.data.names import few, normal, shown
 from degan.data.tables.cells import RECALCULATE, UNCALCULATED
-from degan.data.tables.headers import FULL_NAME, is_inexact, loosely_titled, normalise_header, titled
+from degan.data.tables.headers import FULL_NAME, code_page_warning, is_inexact, loosely_titled, normalise_header, titled
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import FOLDER, NONE, Data
 from degan.utils import text_files
@@ -287,9 +287,7 @@ class LabelLists:
             file_column = self._file_column(table, path, index, labels)
             has_labels |= bool(labels)
         if table is None or file_column is None:
-            if table is not None and table.undecoded:
-                self._skip_unreadable(table.undecoded, place, has_labels)
-            elif has_labels and self._wants_labels:
+            if has_labels and self._wants_labels:
                 raise DataError(
                     f"{where} names none of the images in {place}; give it a column file_name with their paths"
                 )
@@ -348,6 +346,10 @@ class LabelLists:
             return
 
         self._warn_of_further_labels(table, path, label_column)
+        if table.code_page:
+            unconfirmed = [one for one in table.values(label_column) if not one.isascii() and one not in self._declared]
+            if unconfirmed:
+                self._guesses.warn(f"{shown(path)}: {code_page_warning(table.code_page, shown(min(unconfirmed)))}")
         spellings = defaultdict(set)
         for row, written in zip(table.rows, table.written, strict=True):
             spellings[row[label_column]].add(written[label_column])
@@ -450,13 +452,6 @@ class LabelLists:
         """Record the columns' values for the images that the column `file_column` names."""
         rows = [row for row in table.rows if row[file_column]]
         row_images = list(zip(rows, index.find([row[file_column] for row in rows], table.where), strict=True))
-        for row, paths in row_images if table.undecoded else ():
-            label = row[columns["labels"]] if "labels" in columns else ""
-            # The code page is a guess, which a matching file name or declared class must confirm.
-            if table.undecoded and not (
-                (label.isascii() or label in self._declared) and (paths or row[file_column].isascii())
-            ):
-                raise table.undecoded
         self._record_rows(table, path, index.place, row_images, file_column, columns)
 
     def _record_rows(
@@ -654,7 +649,7 @@ def _require_column(table: LabelTable, key: str, name: str) -> int:
         problem = f"no column {name!r}; set data.{key} to one of {table.listed()}"
         if columns:
             problem = f"several columns {name!r}; give them distinct titles"
-        raise table.undecoded or DataError(f"{table.where} has {problem}")
+        raise DataError(f"{table.where} has {problem}")
     return columns[0]
 
 

@@ -12,14 +12,13 @@ import numpy as np
 
 from degan.data.names import error_line, few
 from degan.data.tables.cells import UNCALCULATED
-from degan.errors import DataError, UsageError
+from degan.errors import DataError
 from degan.utils import text_files
 from degan.utils.installing import install_command
 
 PARQUET = (".parquet", ".pq")
 # By suffix, the module that opens it. Python may be built without some of them.
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zip": "zipfile"}
-_ENCODINGS = ("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252")
 
 
 class Sheet(NamedTuple):
@@ -37,17 +36,14 @@ def format_of(path: Path, where: str) -> str:
     return suffix
 
 
-def read_text(path: Path, where: str) -> tuple[str, UsageError | None]:
-    """Return a file's text, and the decoding error if it was read as Windows-1252, Excel's Western default."""
+def read_text(path: Path, where: str) -> tuple[str, str]:
+    """Return a file's text, and the code page in which it was read; "" for ASCII and Unicode. Raises UsageError."""
     import chardet  # Most workers read no table.
 
     is_compressed = path.suffix.lower() in _COMPRESSIONS and path.is_file()
     content = _decompress(path, where) if is_compressed else text_files.read_bytes(path, where)
-    found = chardet.detect(content, max_bytes=len(content) + 1, include_encodings=_ENCODINGS, compat_names=False)
-    if found["encoding"] == "cp1252":
-        # Numbers and ASCII text are the same in other code pages, whose bytes may be undefined in this one.
-        return text_files.decode_text(content, where, "cp1252", "replace"), text_files.decoding_error(content, where)
-    return text_files.decode_text(content, where, found["encoding"]), None
+    encoding = chardet.detect(content, max_bytes=len(content) + 1, compat_names=False)["encoding"] or "utf-8"
+    return text_files.decode_text(content, where, encoding), "" if encoding.startswith(("ascii", "utf")) else encoding
 
 
 def _decompress(path: Path, where: str) -> bytes:

@@ -23,6 +23,9 @@ _SEPARATORS = re.compile(
 # What a plain name may omit: a detached unit, as in `fat (%)`, and the joints in `mg/dL` and `R&D`.
 _UNITS = re.compile(r"(?<![^\W_])(?:#|[%‰](?![^\W_]))|[$€£¥₹/&]")
 
+# Those in which spreadsheets save a CSV file.
+_CODE_PAGES = (*(f"cp{number}" for number in (*range(1250, 1259), 874, 932, 936, 949, 950, 850)), "mac_roman")
+
 
 class Header(NamedTuple):
     """A header row: its index, its cells without trailing empty ones, and how many of the wanted names it has."""
@@ -101,6 +104,21 @@ def is_inexact(name: str, title: str) -> bool:
 def rough(title: str) -> str:
     """A key that is equal for all headers which resemble each other."""
     return normalise_header(_spelling(title)) or title
+
+
+def as_named(cell: str, code_page: str, is_name: Callable[[str], bool]) -> str:
+    """Return the known name that a cell's bytes spell, or else the cell, which was read in `code_page`.
+
+    A few letters among numbers do not show their code page: the same bytes are âge and āge.
+    """
+    if not code_page or cell.isascii() or is_name(cell):
+        return cell
+    content = cell.encode(code_page, "replace")
+    return next(filter(is_name, (content.decode(one, "replace") for one in _CODE_PAGES)), cell)
+
+
+def code_page_warning(code_page: str, text: str) -> str:
+    return f"the file is not UTF-8, and is read as {code_page}; if {text} is misspelt, save it as UTF-8"
 
 
 def find_header(rows: Iterable[Sequence[Any]], names: Collection[str]) -> Header | None:

@@ -3,6 +3,7 @@
 import logging
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
+from itertools import filterfalse
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -12,7 +13,15 @@ import numpy as np
 from degan.data.names import few, shown
 from degan.data.tables.cells import MISSING, RECALCULATE, UNCALCULATED, to_text
 from degan.data.tables.decimal_mark import DecimalMark
-from degan.data.tables.headers import FULL_NAME, SEARCH_ROWS, is_inexact, loosely_titled, rough, titled
+from degan.data.tables.headers import (
+    FULL_NAME,
+    SEARCH_ROWS,
+    code_page_warning,
+    is_inexact,
+    loosely_titled,
+    rough,
+    titled,
+)
 from degan.data.tables.numbers import NotANumber, Numbers, is_word
 from degan.data.tables.rows import SKIPPABLE, RowRules, check_totals
 from degan.data.tables.table import Request, Table, open_table
@@ -74,6 +83,8 @@ def read_table(
     table.wanted = {place: name in defaults for name, place in zip(columns, places, strict=True) if place is not None}
     if as_text:
         values = _read_text(table, places, request, defaults)
+        if table.code_page and (word := next(filterfalse(str.isascii, values.flat), "")):
+            table.warnings.append(code_page_warning(table.code_page, shown(word)))
     else:
         values = _read_numbers(table, places, request, decimal)
         _fill(values, request, defaults)
@@ -144,8 +155,6 @@ def _read_text(
         columns = []
         for name, place in zip(request.names, places, strict=True):
             texts = [""] * count if place is None else _texts(block.columns[place], is_typed=not table.separator)
-            if table.undecoded and not "".join(texts).isascii():
-                raise table.undecoded
             if UNCALCULATED in texts:
                 raise _cell_error(request, start + texts.index(UNCALCULATED), name, RECALCULATE)
 

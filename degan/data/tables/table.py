@@ -10,7 +10,7 @@ from degan.data.names import few, shown
 from degan.data.tables import files
 from degan.data.tables.cells import Block, to_text, trimmed
 from degan.data.tables.delimited import NO_SEPARATOR, Delimited
-from degan.data.tables.headers import SEARCH_ROWS, Header, find_header, loosely_titled, rough, titled
+from degan.data.tables.headers import SEARCH_ROWS, Header, as_named, find_header, loosely_titled, rough, titled
 from degan.data.tables.numbers import is_word
 from degan.data.tables.rows import RowFilter, RowFormat, RowRules, numeric_columns
 from degan.errors import DataError, UsageError
@@ -34,7 +34,7 @@ class Table:
     Attributes:
         blocks: iterates over the cases; each call starts again.
         separator: that of a CSV file; "" if the cells have types.
-        undecoded: the decoding error, if the file is not UTF-8 and was read as Windows-1252.
+        code_page: see `files.read_text`.
         row_warnings: those of the latest complete pass over the blocks.
         wanted: the requested columns once they are found, and whether each has a default.
     """
@@ -42,7 +42,7 @@ class Table:
     titles: list[str]
     blocks: Callable[[], Iterable[Block]]
     separator: str = ""
-    undecoded: UsageError | None = None
+    code_page: str = ""
     warnings: list[str] = field(default_factory=list)
     row_warnings: list[str] = field(default_factory=list)
     wanted: dict[int, bool] = field(default_factory=dict)
@@ -69,10 +69,12 @@ def open_table(path: Path, request: Request) -> Table | None:
         titles, columns = files.parquet_columns(path, where, lambda title: rough(to_text(title)) in wanted)
         return Table(list(map(to_text, titles)), lambda: [Block(columns)]) if columns and len(columns[0]) else None
 
-    text, undecoded = files.read_text(path, where)
+    text, code_page = files.read_text(path, where)
     table = _open_json(text, request) if suffix == ".jsonl" else _open_csv(text, request)
     if table:
-        table.undecoded = undecoded
+        names = set(map(rough, request.names))
+        table.titles = [as_named(title, code_page, lambda one: rough(one) in names) for title in table.titles]
+        table.code_page = code_page
     return table
 
 

@@ -184,6 +184,23 @@ def test_a_code_page_is_read_where_the_declared_classes_confirm_it(root):
     ).tolist() == [2, 2]
 
 
+@pytest.mark.parametrize(
+    ("encoding", "column", "classes"),
+    [
+        ("cp1252", "Befund für", ("bénin", "malin")),
+        ("cp1251", "диагноз", ("кошка", "собака")),
+        ("cp932", "診断", ("正常", "肺炎")),
+    ],
+)
+def test_a_list_in_a_code_page_names_its_columns_images_and_classes(root, encoding, column, classes):
+    rows = [(f"{classes[0]}{n}.png", classes[n % 3 > 0]) for n in range(6)]
+    listed(root, f"file,{column}", rows)
+    expected = parts_of(root, label_column=column)
+    (root / "labels.csv").write_bytes((root / "labels.csv").read_text(encoding="utf-8").encode(encoding))
+    assert parts_of(root, label_column=column) == expected
+    assert found_in(root, label_column=column).classes == classes
+
+
 def test_a_number_is_one_label_however_it_is_written(root):
     spellings = ("1", "1.0", '"1,00"', "1E+00", "\N{FULLWIDTH DIGIT ONE}", " 1 ")
     assert found_in(listed(root, "file,label", [(f"{n}.png", one) for n, one in enumerate(spellings)])).classes == (
@@ -248,7 +265,7 @@ def test_a_declared_label_is_no_missing_value(root):
     ("name", "content"),
     [
         ("metadata.xlsx", b"PK"),
-        ("metadata.csv", "wer,was\nMüller,x\n".encode("cp1252")),
+        ("metadata.csv", b"wer,was\n\0\1\2\0\0,x\n"),
         ("labels.csv", b"id,name\n0,a\n1,b\n"),
         ("labels.csv", b"a\nb\n"),
         ("labels.csv", b"class,count\na,400\nb,400\n"),

@@ -114,11 +114,6 @@ def test_lists_of_parts(root):
     [
         ("labels.csv", b"name,label\nq,1\nr,2\n", "labels.csv names none of the images"),
         ("labels.csv", b"file,label\na.png,cat\na.png,dog\n", "labels.csv gives a.png two labels, cat and dog"),
-        (
-            "labels.csv",
-            "file,label\na.png,Kätzchen\n".encode("cp1252"),
-            "labels.csv: cannot read line 2: the byte 0xe4",
-        ),
         ("dataset.json", b'{"labels": [["a.png", 1]', "dataset.json is not a label list .Input data was truncated"),
         ("dataset.json", b'{"labels": ["a.png", "b"]}', "dataset.json is not a label list"),
         ("metadata.jsonl", b"[1]\n", "metadata.jsonl"),

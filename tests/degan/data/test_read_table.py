@@ -73,16 +73,31 @@ def test_the_options(read):
     assert read(unclear, [*COLUMNS, "x"], decimal=",", defaults={"age": 0, "x": 7}).tolist() == [[0, 1032, 7]]
     assert read(b"age,body_mass\n1,1.125\n").tolist() == [[1, 1.125]]
     assert read(SAVED["plain"], ["ID"], as_text=True).tolist() == [["Müller"], ["b"]]
-    with pytest.raises(UsageError, match="UTF-8"):
-        read(SAVED["windows"], ["id"], as_text=True)
+    assert read(SAVED["windows"], ["id"], as_text=True).tolist() == [["Müller"], ["b"]]
 
 
 def test_a_code_page_is_noticed_far_into_a_file(read):
     rows = "name;x\n" + "abcdefghijklmnopqrstuvwxyz;1\n" * 8000 + "Müller;2\n"
     assert read(rows.encode(), ["name"], as_text=True)[-1] == "Müller"
     assert read(rows.encode("cp1252"), ["x"])[-1] == 2
-    with pytest.raises(UsageError, match="line 8002.*UTF-8"):
-        read(rows.encode("cp1252"), ["name"], as_text=True)
+    assert read(rows.encode("cp1252"), ["name"], as_text=True)[-1] == "Müller"
+
+
+@pytest.mark.parametrize(
+    ("encoding", "age", "missing"),
+    [
+        *(
+            ("cp1250", "Věk", "výška"),
+            ("cp1251", "Возраст", "рост"),
+            ("cp932", "年齢", "身長"),
+            ("gbk", "年龄", "身高"),
+        ),
+        *(("mac_roman", "Âge", "Größe"), ("cp1252", "âge", "µg"), ("cp1253", "TNFβ", "TNFα"), ("cp949", "나이", "키")),
+    ],
+)
+def test_a_column_is_found_in_any_code_page_and_only_a_missing_one_takes_its_default(read, encoding, age, missing):
+    content = f"id;{age}\r\n1;59\r\n2;48\r\n".encode(encoding)
+    assert read(content, [age, missing], defaults={age: 0, missing: 7}).tolist() == [[59, 7], [48, 7]]
 
 
 @pytest.mark.parametrize(("title", "encoding"), [("Größe", "cp1252"), ("x", "cp932")])
