@@ -75,10 +75,11 @@ def run_folder(given: str | None, name: str) -> Path:
     return folder
 
 
-def is_disk_full(folder: Path, least_bytes: int = 2**20) -> bool:
+def is_disk_full(folder: Path, least_bytes: int = 2**20, least_files: int = 16) -> bool:
     try:
-        usage = shutil.disk_usage(folder)
+        usage, status = shutil.disk_usage(folder), os.statvfs(folder)
     except OSError:
         return False
-    # Some network file systems report no sizes.
-    return usage.total > 0 and usage.free < least_bytes
+    # Some network file systems report no sizes, and Btrfs no inodes.
+    lacks_inodes = status.f_files > 0 and status.f_favail < least_files
+    return lacks_inodes or (usage.total > 0 and usage.free < least_bytes)

@@ -10,6 +10,22 @@ from degan.storage.artifacts import checkpoints, snapshot_file
 from degan.storage.runs import disk
 
 
+def limit_inodes(patch, root, code=errno.ENOSPC):
+    """From now on, a checkpoint's write fails if the run has more files and folders than at present."""
+    most = len(list(root.rglob("[!.]*")))
+
+    def limited(write):
+        def write_or_fail(path, *arguments):
+            if len([one for one in root.rglob("*") if one.name != disk.LOCK]) >= most:
+                raise OSError(code, os.strerror(code))
+            write(path, *arguments)
+
+        return write_or_fail
+
+    for name in ("write_tensors", "write_manifest"):
+        patch.setattr(checkpoints, name, limited(getattr(checkpoints, name)))
+
+
 class SmallDisks:
     """`sizes` has the bytes of the disk that is mounted at each folder; other folders have plenty of room."""
 

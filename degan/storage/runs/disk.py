@@ -2,8 +2,11 @@
 
     enough space     write
     too little       lock the run folder -> remove files of a lower `Rank` -> write
+    the write fails  remove the next files by rank -> write again
 
-Invariants: nothing is removed unless the write can then succeed, and no more than it needs. The lowest ranks go first.
+The last row covers what the free bytes do not show: inodes, quotas, a file system's metadata, another program's writes.
+
+Invariants: the lowest ranks go first. Nothing is removed if the free bytes show that the write cannot succeed.
 A worker's only checkpoint goes only for its final or its best one. Workers that share a run folder share its budget.
 """
 
@@ -31,7 +34,6 @@ BLOCK_BYTES = 4096
 SPARE_BYTES = 2**20
 # Held back, so that the launcher hears of a disk that another program has filled.
 RESERVE_BYTES = 4 * BLOCK_BYTES
-ATTEMPTS = 3
 
 
 def in_blocks(size_bytes: int) -> int:
@@ -127,24 +129,43 @@ class Disk:
         Raises:
             OSError: from `write`, or the disk is full.
         """
-        needed_bytes, is_over_quota = in_blocks(size_bytes), False
-        for attempt in range(ATTEMPTS):
-            free_bytes, spare_bytes = self._space()
-            # The other workers write at the same time.
-            is_tight = attempt > 0 or free_bytes < self._sharers() * needed_bytes + spare_bytes
-            try:
-                with self._locked() if is_tight else contextlib.nullcontext():
-                    if is_tight:
-                        found = ranking.removable(self._home, self._keeps_best, successor)
-                        files = {rank: paths for rank, paths in found.items() if rank <= displaces}
-                        self._make_room(files, needed_bytes, is_checkpoint, attempt, is_over_quota)
-                    write()
-                return
-            except OSError as error:
-                if not is_out_of_space(error) or attempt == ATTEMPTS - 1:
-                    raise
-                is_over_quota = error.errno == errno.EDQUOT
-                self._release_reserve()
+        needed_bytes = in_blocks(size_bytes)
+
+        def removable() -> dict[Rank, list[Path]]:
+            found = ranking.removable(self._home, self._keeps_best, successor)
+            return {rank: paths for rank, paths in found.items() if rank <= displaces}
+
+        free_bytes, spare_bytes = self._space()
+        # The other workers write at the same time.
+        if free_bytes >= self._sharers() * needed_bytes + spare_bytes and self._lack_of_room(write) is None:
+            return
+
+        with self._locked():
+            may_fit = self._make_room(removable(), needed_bytes, is_checkpoint)
+            others = removable() if may_fit else {}
+            is_larger = needed_bytes > sum(bytes_of(path) for paths in others.values() for path in paths)
+            for rank, batch in _in_growing_batches(others):
+                error = self._lack_of_room(write)
+                if error is None:
+                    return
+                # The room under a quota is unknown, so a worker's only checkpoint is not risked for a larger one.
+                if error.errno == errno.EDQUOT and rank >= Rank.KEPT and is_larger:
+                    raise error
+                self._remove(batch)
+            # The first failure releases the reserve.
+            if self._lack_of_room(write) is not None:
+                write()
+
+    def _lack_of_room(self, write: Callable[[], object]) -> OSError | None:
+        """Call `write`; returns its error if it lacks room, and raises any other."""
+        try:
+            write()
+        except OSError as error:
+            if not is_out_of_space(error):
+                raise
+            self._release_reserve()
+            return error
+        return None
 
     def usable_bytes(self) -> float:
         """The most that this worker's checkpoints could take: the free space, its own, and what they displace."""
@@ -183,15 +204,12 @@ class Disk:
                 with lock, contextlib.suppress(OSError):
                     path.unlink()
 
-    def _make_room(
-        self,
-        removable: Mapping[Rank, list[Path]],
-        needed_bytes: int,
-        is_checkpoint: bool,
-        attempt: int,
-        is_over_quota: bool,
-    ) -> None:
-        """Raises OSError if a snapshot or a grid would take the spare space."""
+    def _make_room(self, removable: Mapping[Rank, list[Path]], needed_bytes: int, is_checkpoint: bool) -> bool:
+        """Free the bytes that are known to be missing; returns False if there are not enough to free.
+
+        Raises:
+            OSError: a snapshot or a grid would take the spare space.
+        """
         free_bytes, spare_bytes = self._space()
         files = {rank: {path: bytes_of(path) for path in paths} for rank, paths in removable.items()}
 
@@ -199,17 +217,11 @@ class Disk:
             return sum(sum(sizes.values()) for rank, sizes in files.items() if rank <= highest)
 
         missing_bytes = needed_bytes - free_bytes
-        if is_over_quota:
-            # The room under a quota is unknown, so the cheap ranks are tried first.
-            missing_bytes = min(needed_bytes, total(Rank.OLDER)) or needed_bytes
         wanted_bytes = max(missing_bytes, needed_bytes + spare_bytes - free_bytes)
         if not is_checkpoint and wanted_bytes > total():
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         if missing_bytes > total():
-            return
-        # A file system needs space of its own, so each further attempt frees a little more.
-        if not is_over_quota:
-            missing_bytes += attempt**2 * BLOCK_BYTES
+            return False
 
         # From the top: if a checkpoint must go anyway, fewer snapshots need to.
         doomed: list[Path] = []
@@ -222,6 +234,7 @@ class Disk:
                     doomed.append(path)
                     freed_bytes += size_bytes
         self._remove(doomed)
+        return True
 
     def _remove(self, paths: list[Path]) -> None:
         run = self._home.parent
@@ -235,3 +248,13 @@ class Disk:
         elif paths and "thinning" not in self._announced:
             self._announced.add("thinning")
             self._announce(f"the disk of {run} is nearly full, so snapshots and grids are thinned out; free some space")
+
+
+def _in_growing_batches(removable: Mapping[Rank, list[Path]]) -> Iterator[tuple[Rank, list[Path]]]:
+    """Yield what to remove after each failed write: 1, 2, 4, ... snapshots or grids, and checkpoints singly."""
+    for rank, paths in sorted(removable.items()):
+        start = 0
+        while start < len(paths):
+            count = start + 1 if rank <= Rank.GRID else 1
+            yield rank, paths[start : start + count]
+            start += count

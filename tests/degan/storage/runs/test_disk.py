@@ -20,7 +20,8 @@ from degan.storage.runs.ranking import Rank
 from degan.storage.runs.snapshots import snapshots_of
 from degan.trained.saved import Saved
 from degan.utils import locks
-from tests.support.disks import SmallDisks
+from degan.utils.paths import is_disk_full
+from tests.support.disks import SmallDisks, limit_inodes
 
 # The space of a checkpoint, and of a snapshot.
 ONE, SMALL = 402 * 4096, 100 * 4096
@@ -82,6 +83,47 @@ def test_only_a_result_displaces_the_only_checkpoint_and_nothing_the_final_one(t
     with pytest.raises(UsageError):
         second.save(make(10), is_result=True)
     assert (first.steps(), second.steps()) == ([10, 40], [40])
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT], ids=["disk", "quota"])
+@pytest.mark.parametrize(
+    ("steps", "snapshots", "kept_steps", "kept_snapshots"),
+    [([10, 20, 30], 13, [10, 20, 30, 40], 6), ([10, 20, 30], 1, [20, 30, 40], 0), ([30], 0, [40], 0)],
+)
+def test_without_free_inodes_the_lowest_ranks_go(
+    tmp_path, monkeypatch, code, steps, snapshots, kept_steps, kept_snapshots
+):
+    checkpoints = worker(tmp_path, 0, steps, range(snapshots))
+    limit_inodes(monkeypatch, tmp_path, code)
+    checkpoints.save(make(40), is_result=True)
+    assert (checkpoints.intact_steps(), len(snapshots_of(tmp_path / "w0"))) == (kept_steps, kept_snapshots)
+
+
+def test_a_quota_does_not_cost_the_only_checkpoint_for_one_that_cannot_fit(tmp_path, monkeypatch):
+    disks, checkpoints = SmallDisks(monkeypatch, errno.EDQUOT), worker(tmp_path, 0, [10])
+    disks.sizes[tmp_path] = ONE
+    with pytest.raises(UsageError):
+        checkpoints.save(Checkpoint(20, {"weight": torch.zeros(ONE)}, {}, {}, {}), is_result=True)
+    assert checkpoints.steps() == [10]
+
+
+@pytest.mark.parametrize(("inodes", "free", "is_full"), [(1000, 0, True), (1000, 900, False), (0, 0, False)])
+def test_a_disk_without_inodes_is_full(tmp_path, monkeypatch, inodes, free, is_full):
+    blocks = {"f_frsize": 4096, "f_blocks": 10**6, "f_bfree": 10**6, "f_bavail": 10**6}
+    monkeypatch.setattr("os.statvfs", lambda _: SimpleNamespace(f_files=inodes, f_favail=free, **blocks))
+    assert is_disk_full(tmp_path) == is_full
+
+
+@pytest.mark.parametrize("mark", ["is_ruined", "is_interim"])
+def test_the_last_sound_checkpoint_stays_behind_one_that_cannot_be_resumed(tmp_path, fill, mark):
+    first, second = worker(tmp_path, 0), worker(tmp_path, 1, [10])
+    first.save(make(10, trained_s=1.0))
+    first.save(make(20, **{mark: True}))
+    fill(tmp_path)
+    with pytest.raises(UsageError):
+        second.save(make(20))
+    second.save(make(20), is_result=True)
+    assert (first.steps(), second.steps()) == ([10, 20], [20])
 
 
 def test_nothing_is_removed_in_vain_and_a_failure_shows_once_until_a_save_succeeds(tmp_path, monkeypatch):
