@@ -1,16 +1,19 @@
 """Writes a network for other programs: ONNX, a program of `torch.export`, or its tensors alone.
 
-The file gets its final name only after its outputs have been compared with the network's.
+The file gets its final name only after its outputs have been compared with the network's. Both draw any noise from one
+seed. A format with its own random generator, such as ONNX, must instead agree in the mean and the spread of many calls.
 
 Each format holds the metadata as named strings: safetensors in its header, ONNX in `metadata_props`, and `.pt2` as
 extra files. `degan.storage.artifacts.model_file` reads them.
 """
 
 import copy
+import importlib
 import sys
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors.torch import load, save
@@ -18,6 +21,7 @@ from torch import nn
 
 from degan.errors import UsageError
 from degan.trained import exported_program
+from degan.trained.exported_program import Call, seeded_call
 from degan.utils.atomic import write_atomically
 from degan.utils.installing import install_command
 from degan.utils.signatures import make_inspectable, signature_of
@@ -27,6 +31,9 @@ TOLERANCE = 1e-5
 # Outputs with this many values a sample, such as large images, come from longer sums, and have more extreme errors.
 # Their tolerance is an eighth of a grey level.
 LARGE_OUTPUT_VALUES, LARGE_TOLERANCE = 128 * 128, 1e-3
+# Outputs with noise: the number of calls, by how many standard errors their means may differ in any value, and by which
+# factor their spreads.
+NOISY_CALLS, MAX_STANDARD_ERRORS, MAX_SPREAD_RATIO = 32, 8, 2
 
 # The arguments of a network, by the names that they have in the file.
 Inputs = dict[str, torch.Tensor]
@@ -44,7 +51,8 @@ def write(network: nn.Module, inputs: Inputs, out: Path, metadata: Metadata, is_
         UsageError: the format cannot hold this network; an existing `out` is kept.
         OSError: the file cannot be written.
     """
-    expected = network(*inputs.values())
+    arguments = tuple(inputs.values())
+    expected = seeded_call(network, arguments)
     difference = 0.0
     if is_relative:
         tolerance = TOLERANCE * max(1.0, float(expected.abs().max()))
@@ -53,8 +61,12 @@ def write(network: nn.Module, inputs: Inputs, out: Path, metadata: Metadata, is_
 
     def write_and_compare(file: Path) -> None:
         nonlocal difference
-        difference = float((_write_and_run(network, inputs, file, out, metadata) - expected).abs().max())
-        if not difference <= tolerance:
+        loaded, outputs = _write_and_run(network, inputs, file, out, metadata)
+        difference = float((outputs - expected).abs().max())
+        is_same = difference <= tolerance
+        if not is_same and not torch.equal(network(*arguments), network(*arguments)):
+            difference, is_same = _compare_noisy(network, loaded, arguments, tolerance)
+        if not is_same:
             raise UsageError(
                 f"{out} would differ from the network's outputs, by up to {difference:.2g}; try another format"
             )
@@ -62,6 +74,21 @@ def write(network: nn.Module, inputs: Inputs, out: Path, metadata: Metadata, is_
     out.parent.mkdir(parents=True, exist_ok=True)
     write_atomically(out, write_and_compare)
     return difference
+
+
+def _compare_noisy(
+    network: Call, loaded: Call, arguments: tuple[torch.Tensor, ...], tolerance: float
+) -> tuple[float, bool]:
+    """Return the largest difference of the mean outputs, and whether both have one distribution."""
+    (variance, mean), (loaded_variance, loaded_mean) = (
+        torch.var_mean(torch.stack([call(*arguments) for _ in range(NOISY_CALLS)]).float(), dim=0)
+        for call in (network, loaded)
+    )
+    differences = (mean - loaded_mean).abs()
+    limits = tolerance + MAX_STANDARD_ERRORS * ((variance + loaded_variance) / NOISY_CALLS).sqrt()
+    # A tracer records noise from outside torch as a constant.
+    low, high = sorted(float(one.mean().sqrt()) for one in (variance, loaded_variance))
+    return float(differences.max()), bool((differences <= limits).all()) and high <= MAX_SPREAD_RATIO * low + tolerance
 
 
 def write_tensors(network: nn.Module, out: Path, metadata: Metadata) -> None:
@@ -77,8 +104,10 @@ def _as_bytes(network: nn.Module, metadata: Metadata) -> bytes:
     return save(tensors, {"format": "pt", **metadata} if metadata else None)
 
 
-def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, metadata: Metadata) -> torch.Tensor:
-    """Write the network to `file` in the format of `out`, and return the file's outputs. Raises UsageError, OSError."""
+def _write_and_run(
+    network: nn.Module, inputs: Inputs, file: Path, out: Path, metadata: Metadata
+) -> tuple[Call, torch.Tensor]:
+    """Write `file` in the format of `out`; returns it as loaded, and its outputs. Raises UsageError, OSError."""
     writer = {".onnx": _write_onnx, ".pt2": exported_program.write, ".safetensors": _write_safetensors}[out.suffix]
     for module in network.modules():
         # The exporters read the signature of `forward`.
@@ -87,7 +116,8 @@ def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, me
         # The tracers emit deprecation warnings, on which the user cannot act.
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            return writer(network, inputs, file, metadata)
+            loaded = writer(network, inputs, file, metadata)
+            return loaded, seeded_call(loaded, tuple(inputs.values()))
     except UsageError, OSError:
         raise
     except Exception as error:
@@ -97,7 +127,7 @@ def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, me
         raise UsageError(f"cannot write this network as {out.suffix} ({reason}); use --out {alternative}") from None
 
 
-def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
+def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> Call:
     try:
         import onnxruntime
         import onnxscript  # noqa: F401
@@ -115,7 +145,12 @@ def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metada
 
     _compile_to_onnx(network, inputs, file, metadata)
     session = onnxruntime.InferenceSession(file, providers=["CPUExecutionProvider"])
-    return torch.as_tensor(session.run(None, {name: tensor.numpy() for name, tensor in inputs.items()})[0])
+
+    def run(*arguments: torch.Tensor) -> torch.Tensor:
+        arrays = {name: tensor.numpy() for name, tensor in zip(inputs, arguments, strict=True)}
+        return torch.as_tensor(session.run(None, arrays)[0])
+
+    return run
 
 
 def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> None:
@@ -128,6 +163,7 @@ def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: M
         output_names=["outputs"],
         dynamo=True,
         dynamic_shapes=(shapes,) if has_varargs else shapes,
+        custom_translation_table={torch.ops.aten.dropout.default: _onnx_dropout},
         verbose=False,
     )
     assert program is not None, "the exporter of dynamo returns its program"
@@ -139,8 +175,18 @@ def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: M
     program.save(file, external_data=False)
 
 
-def _write_safetensors(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
+def _onnx_dropout(values: Any, p: float, train: bool) -> Any:
+    """ONNX Runtime removes a `Dropout` node, even if it is a generator's noise."""
+    op = importlib.import_module("onnxscript").opset18
+    if not train or p == 0:
+        return op.Identity(values)
+    is_kept = op.GreaterOrEqual(op.RandomUniformLike(values), op.CastLike(op.Constant(value_float=p), values))
+    scale = op.CastLike(op.Constant(value_float=1 / (1 - p)), values)
+    return op.Mul(op.Mul(values, op.CastLike(is_kept, values)), scale)
+
+
+def _write_safetensors(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> Call:
     file.write_bytes(_as_bytes(network, metadata))
     reloaded = copy.deepcopy(network)
     reloaded.load_state_dict(load(file.read_bytes()))
-    return torch.as_tensor(reloaded(*inputs.values()))
+    return reloaded

@@ -9,7 +9,7 @@ import io
 import json
 import logging
 import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import torch
@@ -22,11 +22,18 @@ from degan.trained.as_called import TracedCall
 # Detects another computation, and is far above any rounding error.
 _SINGLE_SAMPLE_TOLERANCE = 1e-3
 
+Call = Callable[..., torch.Tensor]
 
-def write(
-    network: nn.Module, inputs: Mapping[str, torch.Tensor], file: Path, metadata: Mapping[str, str]
-) -> torch.Tensor:
-    """Write a program that takes any batch size, and return its outputs. Raises whatever the tracer raises."""
+
+def seeded_call(network: Call, arguments: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return a network's outputs, with the same noise at each call."""
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)
+        return torch.as_tensor(network(*arguments))
+
+
+def write(network: nn.Module, inputs: Mapping[str, torch.Tensor], file: Path, metadata: Mapping[str, str]) -> Call:
+    """Write a program that takes any batch size, and return it as loaded. Raises whatever the tracer raises."""
     arguments = tuple(inputs.values())
     batch_size = next((len(one) for one in arguments if one.dim()), 0)
     batched = [one.shape[:1] == (batch_size,) for one in arguments]
@@ -39,10 +46,10 @@ def write(
     file.write_bytes(content)
 
     # Loading unpickles, so it reads the bytes that this process has made, and never a file.
-    loaded = torch.export.load(io.BytesIO(content)).module()
+    loaded: nn.Module = torch.export.load(io.BytesIO(content)).module()
     single = [one[:1] if is_batched else one for one, is_batched in zip(arguments, batched, strict=True)]
     _check_single_sample(network, loaded, single)
-    return torch.as_tensor(loaded(*arguments))
+    return loaded
 
 
 def _trace(network: nn.Module, arguments: tuple[torch.Tensor, ...], batched: list[bool]) -> ExportedProgram:
@@ -107,9 +114,9 @@ def _archive(program: ExportedProgram, tensors: Mapping[str, torch.Tensor], meta
 def _check_single_sample(network: nn.Module, loaded: nn.Module, single: list[torch.Tensor]) -> None:
     """The tracers assume several samples, and so miss a branch for one. Raises ValueError."""
     try:
-        expected = network(*single)
+        expected = seeded_call(network, single)
     except Exception:  # A network that needs several samples has no result to compare.
         return
     tolerance = _SINGLE_SAMPLE_TOLERANCE
-    if not torch.allclose(loaded(*single), expected, rtol=tolerance, atol=tolerance, equal_nan=True):
+    if not torch.allclose(seeded_call(loaded, single), expected, rtol=tolerance, atol=tolerance, equal_nan=True):
         raise ValueError("the traced network gives other outputs for a single sample")

@@ -147,7 +147,7 @@ def test_an_export_has_both_stages(tmp_path, suffix):
 def test_an_export_of_large_images_may_round_more(tmp_path, monkeypatch, side, error, is_written):
     def write_and_run(network, inputs, file, *more):
         file.touch()
-        return inputs["images"] + error
+        return network, inputs["images"] + error
 
     monkeypatch.setattr(export_formats, "_write_and_run", write_and_run)
     with contextlib.suppress(degan.UsageError):
