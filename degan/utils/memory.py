@@ -12,9 +12,17 @@ from degan.utils import cgroups
 
 
 def free_bytes() -> int:
-    """The smaller of the host's available memory and this process's cgroup v2 limit."""
-    limits = [limit for (limit,) in cgroups.limits("memory", "memory.max")]
-    return min([psutil.virtual_memory().available, *limits])
+    """The host's available memory, or the limit of this process's container or job if that is lower."""
+    return min([psutil.virtual_memory().available, *_limits_bytes()])
+
+
+def total_bytes() -> int:
+    """The host's memory, or the limit of this process's container or job if that is lower."""
+    return min([psutil.virtual_memory().total, *_limits_bytes()])
+
+
+def _limits_bytes() -> list[int]:
+    return [limit for (limit,) in cgroups.limits("memory", "memory.max", "memory.limit_in_bytes")]
 
 
 def shared_bytes(shape: Sequence[int]) -> np.ndarray:

@@ -7,6 +7,7 @@ import pytest
 
 from degan.data.base import resize
 from degan.errors import UsageError
+from degan.features.study.relay.server import default_memory
 from degan.utils import cgroups, memory
 
 
@@ -39,3 +40,19 @@ def test_a_data_set_that_would_not_fit_is_refused_before_it_is_made(system):
     line = r"60,000 images of 1024 x 1024 .*62\.9 GB.*8\.2.*image_size"
     with pytest.raises(UsageError, match=line):
         resize(pixels, 1024)
+
+
+@pytest.mark.parametrize(
+    ("membership", "file", "limit"),
+    [
+        ("0::/jobs/7", "jobs/7/memory.max", "512mb"),
+        ("4:memory:/jobs/7", "memory/memory.limit_in_bytes", "512mb"),
+        ("0::/other", "jobs/7/memory.max", "32768mb"),
+    ],
+)
+def test_a_relay_takes_half_of_its_containers_memory(system, monkeypatch, membership, file, limit):
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=64 * 2**30))
+    (system / "self").write_text(f"{membership}\n")
+    (system / "groups" / file).parent.mkdir(exist_ok=True)
+    (system / "groups" / file).write_text(f"{2**30}\n")
+    assert default_memory() == limit

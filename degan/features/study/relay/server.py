@@ -18,8 +18,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-import psutil
-
 from degan.errors import UsageError
 from degan.features.study.organiser.study_folder import (
     RELAY,
@@ -38,6 +36,7 @@ from degan.settings import code_option
 from degan.settings.security import RUN_KEY
 from degan.storage.runs.absence import others_without, sites_in_a_round
 from degan.utils.logs import Log
+from degan.utils.memory import total_bytes
 from degan.utils.option_checks import no_effect
 from launch import processes
 from launch.hosts import nodes
@@ -67,7 +66,7 @@ def relay(
     Args:
         file: the experiment, or the folder `relay`.
         out: the folder of the study; None for EXPERIMENT.study.
-        memory: Redis' limit, as `2gb`; None for half of this machine's memory.
+        memory: Redis' limit, as `2gb`; None for half of the machine's or the container's memory.
         port: the port to listen on, if a router forwards the public one to it; None for the port in `peers.relay`.
         code: the study's custom code, if the experiment cannot be read without it.
         script_words: the arguments of its script; empty to keep the arguments of the earlier invitations.
@@ -146,6 +145,11 @@ def _prepare(file: str, folder: Path, code: str | None, script_words: Sequence[s
     log.log(f"invite a site with: degan invite {file} --site {site}")
 
 
+def default_memory() -> str:
+    """Redis's `maxmemory`. Beyond it Redis refuses a write; beyond a container's limit the kernel kills Redis."""
+    return f"{int(MEMORY_SHARE * total_bytes()) // 2**20}mb"
+
+
 def _serve(folder: Path, memory: str | None, port: int | None, log: Log, on_ready: Callable[[], None]) -> int:
     """Run Redis in a folder, and show only its warnings. Raises UsageError: it does not start."""
     program = servers.find_with_tls()
@@ -154,7 +158,7 @@ def _serve(folder: Path, memory: str | None, port: int | None, log: Log, on_read
     listen_port = port or (int(public[1]) if public else None)
     if listen_port is not None:
         _check_port(listen_port)
-    limit = memory or f"{int(MEMORY_SHARE * psutil.virtual_memory().total) // 2**20}mb"
+    limit = memory or default_memory()
     command = [program, nodes.CONF, "--maxmemory", limit, "--logfile", "", "--loglevel", "notice", "--daemonize", "no"]
     command += ["--tls-port", str(port)] if port else []
 
