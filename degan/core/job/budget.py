@@ -16,10 +16,11 @@ from degan.core.job.workload import Workload
 from degan.core.runtime.mode import Mode
 from degan.core.runtime.peer_runner import PeerRunner
 from degan.core.runtime.poll import Poll, PollPost
-from degan.settings import extending
+from degan.settings import Experiment, extending
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.schema.run import Run
 from degan.storage.artifacts.checkpoints import Checkpoint
+from degan.storage.runs import choice
 from degan.storage.runs.records import PLANNED_STEPS
 from degan.training.run_length import RunLength, Segment, Spent
 from degan.utils.structs import convert_or_none
@@ -52,6 +53,13 @@ class SavedBudget(msgspec.Struct, frozen=True):
     report: Spent | None = None
 
 
+def has_finished(settings: Experiment, step: int, values: Mapping[str, Any]) -> bool:
+    """Whether the checkpoint of this step, which has these values, is the end of the run under the present limits."""
+    saved = convert_or_none(values.get(CHECKPOINT_KEY), SavedBudget)
+    last = settings.run.steps if saved is None else saved.length.resumed(settings, saved.step).last
+    return step >= last or bool(settings.run.early_stopping and choice.from_checkpoint(values).ended)
+
+
 class Budget:
     """One worker's side; it alone changes `Mode.length`. Not thread-safe."""
 
@@ -82,11 +90,6 @@ class Budget:
         self._report: Spent | None = None
         # The time waited for peers so far; None once those that have resumed with this worker have the model.
         self._start_wait_s: float | None = None
-
-    def last_step_of(self, values: Mapping[str, Any]) -> int:
-        """The run's last step by a checkpoint's values, under the present limits."""
-        saved = convert_or_none(values.get(CHECKPOINT_KEY), SavedBudget)
-        return self._settings.run.steps if saved is None else saved.length.resumed(self._settings, saved.step).last
 
     def load(self, checkpoint: Checkpoint, trained_s: float) -> None:
         self._saved = convert_or_none(checkpoint.values.get(CHECKPOINT_KEY), SavedBudget)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import degan.settings
-from degan.core.job import describe, home
+from degan.core.job import budget, describe, home
 from degan.core.job.best_round import BestRound
 from degan.core.job.budget import Budget
 from degan.core.job.coverage import Coverage
@@ -42,7 +42,7 @@ from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.artifacts.checkpoints import WORKER_COUNT_KEY, Checkpoints, check_same_experiment
-from degan.storage.runs import attendance, choice, leader_record, set_aside, strays
+from degan.storage.runs import attendance, leader_record, set_aside, strays
 from degan.storage.runs.folder import FLUSHED_KEY, FORKED_KEY, INCARNATIONS_KEY, INTERIM_KEY, YIELDED
 from degan.training.protocol import LeftError
 from degan.utils import service_terms
@@ -122,7 +122,7 @@ class Loop:
 
         values = self._newest_values()
         self._recall_history(values)
-        has_finished = self._has_finished(newest, values)
+        has_finished = budget.has_finished(self._settings, newest, values)
         trained_on = values.get("data_digest")
         self.is_outdated = has_finished and trained_on not in (None, self._workload.found.digest)
         if self._mode.bus is not None and self._mode.ends_alike:
@@ -364,12 +364,6 @@ class Loop:
         if "history" in values:
             history.load_state(values["history"])
         history.note_met(values.get(INCARNATIONS_KEY, ()))
-
-    def _has_finished(self, step: int, values: dict[str, Any]) -> bool:
-        """Whether the checkpoint of this step, which has these values, is the end of the run."""
-        if step >= self._budget.last_step_of(values):
-            return True
-        return bool(self._settings.run.early_stopping and choice.from_checkpoint(values).ended)
 
     def _choose_rule(self, has_finished: bool, values: dict[str, Any]) -> None:
         """Decide whether the newest checkpoint wins; `values` are those of this worker's."""

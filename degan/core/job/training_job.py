@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 import degan.settings
-from degan.core.job import capacity
+from degan.core.job import budget, capacity
 from degan.core.job.faults import FaultInjector, parse
 from degan.core.job.hooks import Outcome, Site
 from degan.core.job.loop import Loop
@@ -78,14 +78,29 @@ class TrainingJob:
     def run(self) -> Outcome:
         try:
             return self._train()
-        except AbsentError, UnreachableError:
+        except (AbsentError, UnreachableError) as error:
             settings = self._site.workload.settings
+            newest = max(self._steps, default=0)
+            if newest and budget.has_finished(settings, newest, self._checkpoints.values(newest)):
+                return self._end_without_peers(newest, error)
             may_shrink = settings.workers > 1 and takes_newest(settings) and not has_dynamic_membership(settings)
             if self.is_resumed and may_shrink:
                 self._site.console.log(
                     f"if a host is lost for good, resume the others with --set bus.begin_with={settings.workers - 1}"
                 )
             raise
+
+    def _end_without_peers(self, step: int, error: AbsentError | UnreachableError) -> Outcome:
+        """A finished worker meets its peers only in case one of them lacks the final model."""
+        workload, console = self._site.workload, self._site.console
+        final = self._checkpoints.load(step)
+        workload.restore(final)
+        console.note(str(error))
+        console.log(
+            f"this worker's run has finished after {workload.settings.unit} {step:,}, and nothing is left to train; "
+            "the other workers are not there"
+        )
+        return Outcome(step, is_outdated=final.values.get("data_digest") not in (None, workload.found.digest))
 
     def _train(self) -> Outcome:
         site = self._site
