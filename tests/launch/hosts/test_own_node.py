@@ -31,7 +31,7 @@ from launch import new
 from launch.__main__ import main
 from launch.hosts import keeper, own_node, protected
 from launch.local.plan import load_experiment
-from peers.bus.redis.client import connect, disconnect
+from peers.bus.redis.client import connect, disconnect, make_client
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.secret import RunSecret
 from peers.bus.redis.tls import Access
@@ -41,7 +41,7 @@ from peers.errors import UnreachableError
 from tests.launch.cluster.test_batch import until
 from tests.launch.hosts.test_two_hosts import CAN_MAKE_HOSTS
 from tests.support.secured import tls_server
-from tests.support.servers import free_port
+from tests.support.servers import free_port, redis_server
 from tests.support.wheels import CHECKOUT_PATH
 
 needs_tls = pytest.mark.skipif(tls_server() is None, reason="no redis-server >= 7 with TLS on PATH")
@@ -281,13 +281,30 @@ def train(tmp_path, places, prefixes, spy):
     return homes
 
 
+@needs_tls
+def test_a_client_that_has_had_tls_refuses_a_plain_server_in_its_place(tmp_path):
+    settings_of([url := f"redis://127.0.0.1:{(port := free_port())}"])
+    secret = load_secret(SECRET_FILE)
+    client = make_client(url, Access(secret=secret))
+    with protected.running(
+        protected.find_program(), tmp_path, protected.files(secret, port, bind="127.0.0.1"), url, secret
+    ):
+        assert client.ping()
+    disconnect(client)
+    with redis_server(port), redis.Redis.from_url(url) as plain:
+        with pytest.raises(redis.RedisError):
+            client.set("weights", "private")
+        assert plain.dbsize() == 0
+    disconnect(client)
+
+
 @pytest.mark.slow
 @needs_tls
 def test_readmes_hosts_are_closed(tmp_path):
     train(tmp_path, [("127.0.0.1", free_port()) for _ in range(2)], [(), ()], assert_closed)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.unforked
 @needs_tls
 @pytest.mark.skipif(not CAN_MAKE_HOSTS, reason="network namespaces need Linux, root and iproute2")
