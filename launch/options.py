@@ -308,7 +308,7 @@ def dashboard(parser: ArgumentParser) -> None:
         "--port", metavar="N", type=int, default=8080, help="port to listen on, 0 for any free one; default: 8080"
     )
     parser.add_argument(
-        "--bind", metavar="ADDRESS", default="127.0.0.1", help="address to listen on; any but localhost needs a token"
+        "--bind", metavar="ADDRESS", default="127.0.0.1", help="address to listen on; every visitor needs the token"
     )
 
 

@@ -23,6 +23,8 @@ DISTANCE_TOLERANCE, TOLERANCE = 0.05, 0.01
 RECENT_FRACTION = 0.25
 # Fewer evaluations show no trend; the first may be that of the untrained model.
 MIN_TREND_POINTS = 5
+# A model that keeps more than this share of its initial distance from the floor does not get the colour of success.
+MAX_LEFT = 0.5
 # The status line names this many workers that have dropped out.
 MAX_LOSSES = 3
 
@@ -39,6 +41,8 @@ IMPROVING = Assessment("still improving", "good")
 
 def status_of(run: Run, now: RunState, censor: Callable[[str], str] = str) -> Status:
     """`censor` gets the sentences that may quote an error."""
+    if now.is_starting:
+        return Status("starting", "", None, many(now.step, Labels.of(run.experiment).step), "", "", "plain")
     trained_s = facts.seconds(run)
     if now.left_s is not None:
         time = f"about {duration(now.left_s)} left"
@@ -47,6 +51,9 @@ def status_of(run: Run, now: RunState, censor: Callable[[str], str] = str) -> St
     assessment = assess_run(run, now.step)
     if assessment == IMPROVING and now.name != "running":
         assessment = assessment._replace(text=f"{assessment.text} at the end")
+    distance, is_far = _distance(run, assessment.text)
+    if is_far and assessment.tone != "bad":
+        assessment = assessment._replace(tone="doubt")
 
     lost = losses.lost_workers(run)
     sentences = [one.sentence for one in lost[:MAX_LOSSES]]
@@ -55,13 +62,31 @@ def status_of(run: Run, now: RunState, censor: Callable[[str], str] = str) -> St
     if len(lost) > MAX_LOSSES:
         sentences.append(f"And {count(len(lost) - MAX_LOSSES)} more.")
     without = ""
-    if lost and now.name in ("running", "finished"):
+    if (gone := [one for one in lost if not one.is_awaited]) and now.name in ("running", "finished"):
         labels = Labels.of(run.experiment)
-        without = f"without {labels.name(lost[0].worker) if len(lost) == 1 else many(len(lost), labels.worker)}"
+        without = f"without {labels.name(gone[0].worker) if len(gone) == 1 else many(len(gone), labels.worker)}"
 
     share, steps = _progress(run, now)
     why = " ".join([*map(censor, sentences), *losses.consequences(run, lost)])
-    return Status(now.name, why, share, steps, time, assessment.text, assessment.tone, without=without)
+    return Status(
+        now.name, why, share, steps, time, assessment.text, assessment.tone, without=without, distance=distance
+    )
+
+
+def _distance(run: Run, assessment: str) -> tuple[str, bool]:
+    """The last distance with its floor, and whether it is far from that. A trend does not tell noise from a model."""
+    name = facts.primary_metric(run) or ""
+    floor = facts.floor(run, name) if metrics.is_distance(name) else None
+    points = facts.curve(run, name)
+    if floor is None or not points or not math.isfinite(points[-1].value):
+        return "", False
+
+    first, last = points[0], points[-1]
+    is_far = first.step == 0 < last.step and last.value - floor > MAX_LEFT * (first.value - floor)
+    value = f"{word(name)} {short(last.value)}"
+    # Without a trend, the assessment is the value.
+    before = "" if assessment.startswith(value) else f"{value}, "
+    return f"{before}floor {short(floor)}", is_far
 
 
 def _progress(run: Run, now: RunState) -> tuple[float | None, str]:
@@ -83,7 +108,7 @@ def assess_run(run: Run, step: int | None = None) -> Assessment:
     """The most severe symptom of a run, or else the trend of its primary metric; `step` is the one shown beside it."""
     if final_weights.disagreement(run.folder):
         return Assessment("the workers' final weights differ", "bad")
-    for symptom in symptoms.detect(run, run.experiment):
+    for symptom in losses.current_symptoms(run, losses.lost_workers(run)):
         # A leak is a fault of the data, not of the training. Beyond its plan, a run may still improve.
         if symptom.what != symptoms.LEAK:
             return Assessment(symptom.what[:1].lower() + symptom.what[1:], "bad")

@@ -161,12 +161,13 @@ class Status:
     """A run's state in one line.
 
     Attributes:
-        name: running, finished, stopped or failed.
+        name: starting, running, finished, stopped or failed.
         why: the workers that have dropped out, with the cause, and what follows for the others and the data.
         share: the fraction of completed steps; None if the total is unknown.
         tone: the colour of the assessment.
         faults: the text of the link to the faults; "" if there are none.
         without: the workers that have dropped out of a run that has continued: `without worker 2`; otherwise "".
+        distance: the last distance and its floor, as far as the assessment lacks them.
     """
 
     name: str
@@ -178,6 +179,7 @@ class Status:
     tone: Literal["good", "plain", "doubt", "bad"]
     faults: str = ""
     without: str = ""
+    distance: str = ""
 
     @property
     def title(self) -> str:

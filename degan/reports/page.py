@@ -31,9 +31,10 @@ def render_blocks(blocks: Sequence[Block]) -> Markup:
     return Markup(render("blocks.html", blocks=blocks).strip())
 
 
-def render_page(title: str, subtitle: str, command: str, blocks: Sequence[Block] = ()) -> str:
-    """Render a complete page. `command` is named in its footer."""
-    return render("page.html", title=title, subtitle=subtitle, command=command, body=render_blocks(blocks))
+def render_page(title: str, subtitle: str, command: str, blocks: Sequence[Block] = (), list_url: str = "") -> str:
+    """Render a complete page. `command` is named in its footer, and `list_url` is the dashboard's list of runs."""
+    body = render_blocks(blocks)
+    return render("page.html", title=title, subtitle=subtitle, command=command, body=body, list_url=list_url)
 
 
 def write_page(path: Path, html: str, mode: int | None = None) -> None:
@@ -59,5 +60,11 @@ def _environment() -> Environment:
     environment.filters["base64"] = lambda data: base64.b64encode(data).decode("ascii")
     environment.filters["kind"] = lambda block: type(block).__name__.lower()
     # On Markup, `re.sub` would escape the tags that it inserts.
-    environment.filters["with_code"] = lambda text: Markup(re.sub("`([^`]+)`", r"<code>\1</code>", str(escape(text))))
+    environment.filters["with_code"] = lambda text: Markup(re.sub("`([^`]+)`", _as_code, str(escape(text))))
     return environment
+
+
+def _as_code(command: re.Match[str]) -> str:
+    """A browser would break a line after the hyphens of an option."""
+    words = re.sub(r"(?<!\S)-\S{1,24}(?!\S)", r"<span>\g<0></span>", command[1])
+    return f"<code>{words}</code>"

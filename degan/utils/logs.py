@@ -30,7 +30,9 @@ from degan.errors import without_passwords
 LOG = "log.txt"
 # The machine-readable start and end events, next to a log; see `degan.storage.runs.events`.
 EVENTS = "events.jsonl"
-EventName = Literal["started", "finished", "stopped", "failed", "lost", "alone", "returned", "warning"]
+EventName = Literal[
+    "starting", "started", "finished", "stopped", "failed", "lost", "alone", "no answer", "returned", "warning"
+]
 # What a worker does instead of training steps.
 Activity = Literal["evaluation", "baseline", "hang", "saving", "stopping"]
 WARNING_PREFIX = "! "
@@ -274,6 +276,10 @@ class Log:
         """
         progress = ({} if done is None else {"done": round(done, 3)}) | ({"part": part} if part else {})
         self._append_event("activity", {"activity": activity, **progress})
+
+    def record_restart(self, worker: int, command: str) -> None:
+        """Record the command that starts a dead worker again while the others train."""
+        self._append_event("restart", {"worker": worker, "command": without_passwords(command)})
 
     def record_resume(self, command: str, run: Path) -> None:
         """Record a `degan.storage.runs.events.ResumeRecord`."""

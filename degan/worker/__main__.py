@@ -26,7 +26,7 @@ from degan.settings.credentials import check_closed, secret_file
 from degan.settings.loading import find_experiment, read_blocks
 from degan.settings.peers_wording import degan_wording
 from degan.settings.schema.modes.local import Local
-from degan.storage.runs import events, extension, next_command
+from degan.storage.runs import events, extension, next_command, run_id
 from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
 from degan.utils.option_checks import values_of
 from degan.utils.paths import expand, run_folder
@@ -78,7 +78,11 @@ def main(argv: list[str], origin: ProcessContext = OWN_PROCESS) -> int:
     arguments = _parser().parse_args(own_args, argparse.Namespace(script_words=script_args))
     console = Console(arguments.quiet, arguments.log_json, origin.stream)
     signals = origin.signals or Signals()
-    with console.taking_over(is_thread_only=origin.stream is not None), degan_wording():
+    with (
+        console.taking_over(is_thread_only=origin.stream is not None),
+        console.beating(origin.is_thread),
+        degan_wording(),
+    ):
         try:
             return _run(arguments, console, origin, signals)
         except IsolatedError as error:
@@ -191,6 +195,7 @@ def _identify(
 
     extending.check_option(settings, arguments.minutes, bool(arguments.resume))
     out = run_folder(arguments.out, settings.name)
+    run_id.check(out)
     if arguments.join is None:
         number, source = worker_number(arguments.number, settings.places, os.environ, platform.node())
     else:

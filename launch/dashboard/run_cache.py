@@ -1,7 +1,6 @@
 """The dashboard's cache of runs. A run is read again when its files change, once for all visitors."""
 
 import contextlib
-import hashlib
 import math
 import os
 import threading
@@ -19,9 +18,8 @@ from degan.reports.pages.compare_data import labels
 from degan.reports.pages.overview import render_row
 from degan.reports.pages.run_page import render_sections, subtitle
 from degan.reports.text import count, many
-from degan.storage.runs import state
-from degan.storage.runs.folder import METRICS, STATS, Run, RunReader, change_stamp, read_latest, worker_folders
-from degan.utils.logs import LOG
+from degan.storage.runs import run_id, state
+from degan.storage.runs.folder import METRICS, STATS, Run, RunReader, change_stamp, read_latest
 
 # The interval at which a run's files are polled.
 LOOK_S = 1.0
@@ -92,7 +90,7 @@ class CachedPage:
 
     def _refresh(self) -> None:
         folder = self._reader.folder
-        if (start := _start_of(folder)) != self.start:
+        if (start := run_id.of(folder)) != self.start:
             # New files may have the inodes of the deleted ones, and the reader would continue in their middle.
             self.start = start
             self._reader = RunReader(folder)
@@ -132,17 +130,17 @@ class RunCache:
     """All runs by their names, which are unique.
 
     Args:
-        roots: run folders, and folders with run folders. New runs in these appear automatically.
+        roots: run folders, and folders with run folders. New runs appear automatically, also in a new root.
         queues: returns the queues of the followed studies.
 
     Raises:
-        UsageError: a root is not a folder.
+        UsageError: a root is a file.
     """
 
     def __init__(self, roots: Sequence[Path], queues: Callable[[], Markup] = Markup) -> None:
         for root in roots:
-            if not root.is_dir():
-                raise UsageError(f"no folder {root}; name run folders, or a folder with run folders such as runs")
+            if root.exists() and not root.is_dir():
+                raise UsageError(f"{root} is not a folder; name run folders, or a folder with run folders such as runs")
         self._roots = list(roots)
         self._queues = queues
         self._rows: dict[str, ListEntry] = {}
@@ -236,16 +234,6 @@ class RunCache:
             self._rows = rows
             self._listed_s = time.monotonic()
             return rows
-
-
-def _start_of(folder: Path) -> str:
-    """A digest of the first line that a run has written, which has its time; "" if there is none."""
-    homes = [folder, *worker_folders(folder).values()]
-    for path in (home / name for name in (LOG, STATS) for home in homes):
-        with contextlib.suppress(OSError), path.open("rb") as file:
-            if (line := file.readline()).endswith(b"\n"):
-                return hashlib.sha256(line).hexdigest()[:16]
-    return ""
 
 
 def _modified_s(folder: Path) -> float:

@@ -107,7 +107,7 @@ def build(cache: RunCache, token: str | None = None, hosts: list[str] | None = N
         if len(set(names)) < 2:
             return _error(400, "Choose at least two runs", "Go back, and tick the runs to compare.")
         entries = read([cache.folder(name) for name in names])
-        return _page(compare_page(entries, groups(entries)))
+        return _page(compare_page(entries, groups(entries), list_url="./"))
 
     def script(request: Request) -> Response:
         return Response(render("live.js"), media_type="text/javascript", headers=HEADERS)
@@ -210,7 +210,7 @@ def serve(
         follow: creates the follower of such a file, with the arguments of `Follower`.
 
     Raises:
-        UsageError: a folder is missing, a file names no nodes, or the port is invalid or taken.
+        UsageError: a file names no nodes, or the port is invalid or taken.
     """
     if not 0 <= port <= MAX_PORT:
         raise UsageError(f"--port {port}: expected a number from 1 to {MAX_PORT}, or 0 for any free port")
@@ -218,6 +218,9 @@ def serve(
         roots = ["runs"]
     nodes = [*nodes, *filter(os.path.isfile, roots)]
     roots = [root for root in roots if not os.path.isfile(root)]
+    for root in roots:
+        if not os.path.exists(root):
+            log.warn(f"there is no {root} yet; its runs will appear when they start")
     with tempfile.TemporaryDirectory(prefix="degan-") as home, ExitStack() as stack:
         followers = [stack.enter_context(closing(follow(file, Path(home)))) for file in nodes]
         folders = [*map(Path, roots), *([Path(home)] if nodes else [])]

@@ -41,6 +41,7 @@ from degan.settings.security import NEWCOMER, RUN_KEY, read_secrets
 from degan.storage.runs.folder import DIRECTORY, ELSEWHERE, FILES, FORMER, METRICS, OUT, STATS
 from degan.storage.runs.lines import read_object
 from degan.utils.atomic import PRIVATE, write_atomically
+from degan.utils.heartbeat import last_beat_s
 from degan.utils.logs import EVENTS, LOG
 from degan.utils.paths import is_disk_full
 from degan.utils.pid_files import hand_over, hold, holder
@@ -271,7 +272,9 @@ def _worker_state(home: Path, number: int) -> dict[str, Any]:
         code = int((home / f"w{number}.exit").read_text())
     pid = holder(home / "run" / f"w{number}" / "pid")
     # Convert to Python's convention: a shell's 137 is signal 9, or -9.
-    state = {"code": 128 - code if code and 128 < code < 128 + signal.NSIG else code, "pid": pid}
+    state: dict[str, Any] = {"code": 128 - code if code and 128 < code < 128 + signal.NSIG else code, "pid": pid}
+    if code is None or pid is not None:
+        state["beat_s"] = last_beat_s(home / "run" / f"w{number}" / EVENTS)
     if steps := placement.checkpoints_of(home / "run" / f"w{number}"):
         state["saved_step"] = max(steps)
     return state | ({"is_disk_full": True} if is_disk_full(home) else {})

@@ -55,6 +55,7 @@ class HostWorker(WorkerProcess):
         there = shlex.quote(f"{place.folder}/{remote_copy.FOLDER}")
         self.restart_command = shlex.join([*place.host.ssh, place.host.target, f"cd {there} && {command}"])
         self._code: int | None = None
+        self._beat_s: float | None = None
 
     @property
     def is_silent(self) -> bool:
@@ -88,6 +89,11 @@ class HostWorker(WorkerProcess):
         return self.pid
 
     @property
+    def last_beat_s(self) -> float | None:
+        """As of the last poll. A worker is not blamed for a host that does not answer."""
+        return None if self.place.problem or self.is_silent else self._beat_s
+
+    @property
     def adopted_pid(self) -> int | None:
         """The pid of a worker that was restarted by hand after it exited."""
         # After exit code FIX (a usage error), the pid may belong to an unrelated process that blocked the worker.
@@ -98,6 +104,7 @@ class HostWorker(WorkerProcess):
         self.seen_at = time.monotonic()
         self.pid = state["pid"]
         self._code = state["code"]
+        self._beat_s = state.get("beat_s")
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal; no effect while the host cannot be reached."""

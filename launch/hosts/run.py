@@ -23,8 +23,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings import newcomers, script
 from degan.settings.loading import FILE as SETTINGS
-from degan.storage.runs import lock
-from degan.storage.runs.absence import sites_in_a_round
+from degan.storage.runs import lock, run_id
 from degan.utils.console import ISOLATED
 from degan.utils.logs import LOG, Log
 from degan.utils.paths import run_folder
@@ -86,6 +85,7 @@ def command(
     options += ["--encryption", encryption] if encryption != "auto" else []
     planned = partial(make, file, parsed_hosts, out, overrides, resume, code, options, encryption, minutes)
     folder = run_folder(out, load_experiment(file, len(parsed_hosts), overrides, code, resume, out).name)
+    run_id.check(folder)
     check_options(parsed_hosts, python, overrides)
     if is_dry:
         if not resume:
@@ -182,6 +182,7 @@ def _begin(plan: HostsPlan, remote: RemoteRun, interrupts: Interrupts, log: Outp
                 raise UsageError(place.problem)
         remote.end(lambda place: place.host.target not in listed)
         plan = plan.extended(log.log)
+        log.record("starting")
     _start(plan, remote, host_info, layers, interrupts, log)
     return plan
 
@@ -273,7 +274,7 @@ def _watch(plan: HostsPlan, remote: RemoteRun, interrupts: Interrupts, log: Outp
                 raise TakenOverError
             display.update()
 
-        rules = needs_of(settings).survives_errors, sites_in_a_round(settings)
+        rules = needs_of(settings).survives_errors, settings
         return Supervisor(fleet, None, interrupts, log, plan.limits, update, *rules).run(), board
 
 

@@ -11,8 +11,9 @@ from degan.errors import UsageError
 from degan.storage.runs import events
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import Tail
+from degan.utils import heartbeat
 from degan.utils.console import ISOLATED, USAGE_ERROR
-from degan.utils.logs import LOG, strip_timestamp
+from degan.utils.logs import EVENTS, LOG, strip_timestamp
 from degan.utils.paths import is_disk_full
 from degan.utils.pid_files import holder
 from launch import processes
@@ -52,6 +53,11 @@ class WorkerProcess:
     def live_pid(self) -> int | None:
         """The pid in this worker's `pid` file: the launcher's child, or a process restarted by hand."""
         return holder(self.folder / "pid")
+
+    @property
+    def last_beat_s(self) -> float | None:
+        """See `heartbeat.last_beat_s`; None if it is unknown."""
+        return heartbeat.last_beat_s(self.folder / EVENTS)
 
     @property
     def adopted_pid(self) -> int | None:

@@ -74,6 +74,8 @@ class Limits:
     together_s: float = 60.0
     terminate_s: float = 10.0
     hung_s: float = 30.0
+    # The silence of a finished worker, whose script may make long native calls.
+    after_finish_s: float = 600.0
     plain_every_s: float = 10.0
 
 

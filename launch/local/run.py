@@ -15,8 +15,7 @@ from degan.features.script.files import summary
 from degan.reports.headline import headline
 from degan.settings import Experiment, exchange_wording, fitting, relative_paths
 from degan.settings.script import with_steps
-from degan.storage.runs import environment, events, extension, final_weights, lock, next_command
-from degan.storage.runs.absence import sites_in_a_round
+from degan.storage.runs import environment, events, extension, final_weights, lock, next_command, run_id
 from degan.storage.runs.folder import DATA, ENVIRONMENT, read_shards
 from degan.utils.console import ISOLATED, USAGE_ERROR
 from degan.utils.logs import EVENTS, LOG, WARNING_PREFIX, Log, strip_timestamp
@@ -43,6 +42,7 @@ def command(
 ) -> int:
     """The `local` command. The remaining options are passed to `launch.local.plan.make`."""
     plan = make(one_server=servers == "one", resume=resume is not None, **options)
+    run_id.check(plan.out)
     check_not_overridden(options["overrides"], "peers", "--workers", options["workers"])
     for key, _, value in (override.partition("=") for override in options["overrides"]):
         if key.strip().startswith("security") or (key.strip() == "peers" and "://" in value):
@@ -104,7 +104,7 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
                     plan.limits,
                     display.update,
                     needs_of(plan.experiment).survives_errors,
-                    sites_in_a_round(plan.experiment),
+                    plan.experiment,
                 ).run()
         except Interrupted as interrupted:
             log.error(f"{interrupted}; no worker was started")
@@ -139,6 +139,7 @@ def _start(
         folder.track(EVENTS)
         log.log_to(folder.track(LOG))
         log.note(shlex.join(command_line))
+        log.record("starting")
         urls = servers.start(folder, plan.servers, plan.port, interrupts)
         log.write("stage", f"{plan.program.kind} {servers.version or ''} at {', '.join(servers.addresses)}")
         folder.write(folder.settings.name, degan.settings.dump(plan.settings_with_urls(urls)))

@@ -7,7 +7,7 @@
 | the same, in a run of a script, or as a newcomer | continue | the worker's |
 | a worker loses all its peers and exits with 3 | continue, if there are any | 3 |
 | a worker is killed by a signal (a dead machine) | continue; it may be restarted by hand | 1 |
-| only workers that hang are left | have ended; those that hang are killed after `Limits.hung_s` | 1 |
+| only workers are left that hang or do not answer | have ended; the former are killed after `Limits.hung_s` | 1 |
 | Ctrl-C, SIGTERM or a closed terminal | agree on a step, save and exit | 128 + the signal |
 """
 
@@ -17,6 +17,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from degan.settings import Experiment
+from degan.settings.schema.bus import Bus
+from degan.storage.runs.absence import alone_timeout_s, sites_in_a_round
 from degan.storage.runs.events import ActivityTracker
 from degan.utils.console import ISOLATED, USAGE_ERROR
 from degan.utils.logs import Log, strip_timestamp
@@ -25,6 +28,7 @@ from launch.interrupts import Interrupts
 from launch.local.fleet import BaseFleet, WorkerProcess
 from launch.local.plan import Limits
 from launch.local.servers import Servers
+from launch.local.silence import Silences
 from launch.local.stopping import StopWatch
 
 POLL_S = 0.1
@@ -53,12 +57,12 @@ class Supervisor:
         limits: Limits,
         update: Callable[[], None],
         survives_errors: bool = False,
-        least_workers: int = 1,
+        settings: Experiment | None = None,
     ) -> None:
         """`update` is called several times a second, to refresh the display.
 
         `servers` is None for a fleet on remote hosts. With `survives_errors`, an error during training stops no other.
-        With fewer than `least_workers`, the remaining workers wait.
+        The `settings` say what the remaining workers do without one, and how long it may be silent.
         """
         self._fleet = fleet
         self._servers = servers
@@ -69,7 +73,12 @@ class Supervisor:
         self._lost: list[WorkerProcess] = []
         self._alone: list[WorkerProcess] = []
         self._survives_errors = survives_errors
-        self._least_workers = least_workers
+        self._least_workers = sites_in_a_round(settings) if settings else 1
+        self._alone_timeout_s = alone_timeout_s(settings) if settings else None
+        self._lease_s = (settings.bus if settings else Bus()).lease_s
+        self._silences = Silences()
+        self._silent: set[int] = set()
+        self._has_killed_hung = False
         self._failed: list[WorkerProcess] = []
         self._awaited: list[int] = []
         self._activities: dict[int, ActivityTracker] = {}
@@ -97,7 +106,8 @@ class Supervisor:
                 return self._stop_together()
             if not self._fleet.running and not self._check_adopted():
                 return self._all_ended()
-            self._end_hung()
+            if self._end_hung():
+                return self._all_ended()
             self._refresh()
             self._interrupts.wait(POLL_S)
 
@@ -107,20 +117,37 @@ class Supervisor:
             return True
         return self._survives_errors and (worker.code != USAGE_ERROR or worker.has_trained)
 
-    def _end_hung(self) -> None:
-        """Once the others have finished, end the workers that still hang; they might never wake."""
-        running = self._fleet.running
-        is_over = any(worker.code in (0, ISOLATED) for worker in self._fleet.workers)
-        if not (is_over and running and all(map(self._hangs, running))) or self._fleet.adopted:
-            self._needed_at = time.monotonic()
-        elif time.monotonic() - self._needed_at >= self._limits.hung_s:
-            for worker in running:
+    def _awaited_workers(self) -> list[WorkerProcess]:
+        return [*self._fleet.running, *self._fleet.adopted]
+
+    def _end_hung(self) -> bool:
+        """Once the others have ended, end the workers that still hang; they might never wake.
+
+        Returns:
+            Whether they are left behind: a process in a stuck driver survives SIGKILL, and the user's gets none.
+        """
+        awaited = self._awaited_workers()
+        is_over = len(awaited) < len(self._fleet.workers)
+        if not (is_over and awaited and all(map(self._hangs, awaited))):
+            self._needed_at, self._has_killed_hung = time.monotonic(), False
+            return False
+
+        waited_s = time.monotonic() - self._needed_at
+        if self._has_killed_hung and waited_s >= self._limits.terminate_s:
+            for worker in awaited:
+                worker.lost_because = "it does not answer, and its process has not ended"
+                if worker not in self._lost:
+                    self._log_died(worker)
+            return True
+        if not self._has_killed_hung and waited_s >= self._limits.hung_s:
+            for worker in awaited:
                 self._log.log(f"worker {worker.number} still hangs, and the others have ended; stopping it")
             self._fleet.terminate(self._limits.terminate_s, lambda: self._interrupts.count > 0)
-            self._needed_at = time.monotonic()
+            self._needed_at, self._has_killed_hung = time.monotonic(), True
+        return False
 
     def _hangs(self, worker: WorkerProcess) -> bool:
-        return self._tracker(worker).name == "hang"
+        return worker.number in self._silent or self._tracker(worker).name == "hang"
 
     def _tracker(self, worker: WorkerProcess) -> ActivityTracker:
         tracker = self._activities.setdefault(worker.number, ActivityTracker(worker.folder))
@@ -152,10 +179,31 @@ class Supervisor:
             self._log.record("returned", number)
         self._returned = adopted
 
+    def _record_silences(self) -> None:
+        """A process without a heartbeat has lost its lease too."""
+        awaited = self._awaited_workers()
+        for worker in self._fleet.workers:
+            if worker not in awaited and worker.code != 0:
+                continue
+            is_silent = worker in awaited and self._silences.of(worker) >= self._silence_limit_s(worker)
+            if is_silent and worker.number not in self._silent:
+                self._silent.add(worker.number)
+                self._log.record("no answer", worker.number, f"worker {worker.number} does not answer")
+                self._log.log(f"worker {worker.number} does not answer: its process is stopped or blocked")
+            elif not is_silent and worker.number in self._silent:
+                self._silent.remove(worker.number)
+                self._log.record("returned", worker.number)
+
+    def _silence_limit_s(self, worker: WorkerProcess) -> float:
+        if self._tracker(worker).has_finished:
+            return max(self._lease_s, self._limits.after_finish_s)
+        return self._lease_s
+
     def _refresh(self) -> None:
         self._update()
         self._show_notices()
         self._record_returns()
+        self._record_silences()
         for server in self._servers.newly_dead() if self._servers else ():
             how = processes.describe_exit(server.process.returncode)
             lines = "".join(f"\n  {text}" for text in server.last_lines()[-3:])
@@ -165,8 +213,11 @@ class Supervisor:
         """What the remaining workers do, as the end of a sentence."""
         if not self._fleet.running:
             return ""
-        are_enough = len(self._fleet.running) + len(self._fleet.adopted) >= self._least_workers
-        return "; the others continue" if are_enough else "; the others wait for it"
+        left = len(self._awaited_workers())
+        has_ended_peer = any(worker.code == 0 for worker in self._fleet.workers)
+        if left == 1 and self._alone_timeout_s is not None and not has_ended_peer:
+            return f"; the last worker stops in {self._alone_timeout_s:g} s, unless a peer returns"
+        return "; the others continue" if left >= self._least_workers else "; the others wait for it"
 
     def _log_died(self, worker: WorkerProcess) -> None:
         self._lost.append(worker)
@@ -175,6 +226,7 @@ class Supervisor:
             return
         why = f"worker {worker.number} died: {worker.describe_exit()}"
         self._log.record("lost", worker.number, why)
+        self._log.record_restart(worker.number, worker.restart_command)
         others = self._others()
         self._log.log(f"{why}{others}. Its log: {worker.log}\nrestart it with: {worker.restart_command}")
 
@@ -215,8 +267,10 @@ class Supervisor:
                     f"the exit code stems from its first process ({worker.describe_exit()})"
                 )
             elif worker in self._lost:
-                how = f"had died: {worker.describe_exit()}"
-                self._log_failed(worker, f"is lost: {worker.lost_because}" if worker.lost_because else how)
+                how = (
+                    f"is lost: {worker.lost_because}" if worker.lost_because else f"had died: {worker.describe_exit()}"
+                )
+                self._log_failed(worker, how)
         for worker in self._failed:
             if not worker.has_recovered:
                 self._log_failed(worker, f"had failed ({worker.describe_exit()})")

@@ -299,7 +299,8 @@ def likeness_of(rows: Sequence[WorkerRow]) -> list[str]:
 
 
 def symptoms_of(rows: Sequence[WorkerRow]) -> list[symptoms.Symptom]:
-    return symptoms.detect(rows[0].records, rows[0].settings) if rows else []
+    absent = [row.worker for row in rows if row.state in ("died", "no answer", "unreachable", "gone")]
+    return symptoms.detect(rows[0].records, rows[0].settings, absent if len(absent) < len(rows) else ()) if rows else []
 
 
 def state_of(row: WorkerRow) -> tuple[Hashable, ...]:

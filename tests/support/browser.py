@@ -14,7 +14,7 @@ def open_browser(playwright):
 
 def drag(page, share: float) -> None:
     """Drag the slider of the samples from its right end to a share of its width, and move the mouse away."""
-    box = page.locator(".film input").bounding_box()
+    box = page.locator(".film > input").bounding_box()
     middle = box["y"] + box["height"] / 2
     page.mouse.move(box["x"] + box["width"] - 5, middle)
     page.mouse.down()

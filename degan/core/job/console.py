@@ -15,6 +15,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 from degan.settings.seats import with_seat_names
+from degan.utils import heartbeat
 from degan.utils.logs import EVENTS, LEVELS, LOG, JsonLines, Kind, Log, add_timestamps, ignoring_write_errors, with_name
 from degan.utils.pacing import Pacer
 
@@ -126,11 +127,23 @@ class Console(Log):
         self.records_warnings = False
         self._warnings: list[tuple[str, bool]] = []
         self._notices: list[str] = []
+        # Tells a new process from a new incarnation. In a container, each process may have the same pid.
+        self._created_s = round(time.time(), 3)
 
     @property
     def is_launched(self) -> bool:
         """Whether standard error goes to the worker's log, as under a launcher."""
         return self._stderr.is_log
+
+    @contextlib.contextmanager
+    def beating(self, is_thread: bool) -> Iterator[None]:
+        """A context with a `heartbeat`. A launcher also waits for a script's exit handlers, so there it continues."""
+        end = heartbeat.start(lambda: self._events)
+        try:
+            yield
+        finally:
+            if is_thread or not self.is_launched:
+                end()
 
     def hold_stream(self) -> None:
         """Keep to the present standard error, whatever user code assigns to `sys.stderr`."""
@@ -157,8 +170,8 @@ class Console(Log):
             self._record_in(folder)
 
     def _record_in(self, folder: Path) -> None:
-        self._events = folder / EVENTS
-        self.record("started")
+        self._events = folder.absolute() / EVENTS
+        self._append_event("started", {"process_s": self._created_s})
         # Readers ignore the events before a start.
         for warning in self._warnings:
             self.record("warning", None, *warning)

@@ -41,7 +41,7 @@ def section(run: Run, outgoing_of: Callable[[Experiment], Outgoing]) -> list[Blo
         Heading("Privacy"),
         Alert([f"The noise guarantees nothing: {'; '.join(gaps)}."])
         if gaps
-        else " ".join(_guarantee_sentences(record, resumes)),
+        else " ".join(_guarantee_sentences(record, resumes, run.argument)),
         Alert([DEFECT_WARNING]) if is_defect else None,
         Table(["who learns", "", "epsilon"], rows) if rows else None,
         f"The bounds for single workers are unknown: {record['why']}." if record.get("why") and not gaps else None,
@@ -53,7 +53,7 @@ def _why_unknown(run: Run) -> str:
     """Why the record's epsilon may be too low, as in a folder that was collected from several hosts; else ""."""
     try:
         if is_outdated(run.privacy, run.folder):
-            return "steps were sent again; run `degan privacy RUN`, which counts them for this report"
+            return f"steps were sent again; run `degan privacy {run.argument}`, which counts them for this report"
     except UsageError as error:
         return str(error)
     return ""
@@ -71,7 +71,7 @@ def hidden(run: Run, outgoing_of: Callable[[Experiment], Outgoing]) -> list[Bloc
     return [Heading("Privacy"), *protection.statement(outgoing, run_units.read(run.folder, settings)), *sites, table]
 
 
-def _guarantee_sentences(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:
+def _guarantee_sentences(record: Mapping[str, object], resumes: list[str], folder: str) -> Iterator[str]:
     std, clip, delta = (or_dash(as_finite(record.get(key))) for key in ("std", "clip", "delta"))
     yield (
         f"The noise ({record.get('noise')}, std {std}, clip {clip}) bounds what other workers learn about the data of "
@@ -88,7 +88,7 @@ def _guarantee_sentences(record: Mapping[str, object], resumes: list[str]) -> It
     if resumes:
         yield (
             f"The run was resumed from step {' and from step '.join(resumes)}. After a crash, steps are sent twice, "
-            "and the bounds count them once. For N sent steps, `degan privacy RUN --set run.steps=N` has "
+            f"and the bounds count them once. For N sent steps, `degan privacy {folder} --set run.steps=N` has "
             "the epsilon of all together."
         )
 

@@ -8,6 +8,7 @@ import json
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -15,6 +16,7 @@ from typing import Any
 from degan.errors import UsageError
 from degan.reports.pages import cross_validation, data_differences
 from degan.reports.pages.data_differences import USER_DATASETS, DataComparison
+from degan.settings import Experiment
 from degan.settings.dotted import MISSING, blocks_of, value_of
 from degan.settings.loading import PRIVATE
 from degan.settings.schema.run import UNLIMITED_STEPS
@@ -27,6 +29,11 @@ from degan.utils.grouping import grouped
 REPEAT_KEYS = ("name", "seed")
 # The private settings, and their blocks, that only say where a run was or how its file was written.
 PLACE_KEYS = ("peers", "security", "data.root", "privacy.identities", "fitted", "settings_format", "script")
+# What changes the real images with which a distance compares, and so the classifier that is trained on them.
+IMAGE_SETTINGS: dict[str, Callable[[Experiment], object]] = {
+    "the image size": lambda settings: settings.image_size,
+    **{f"data.{key}": attrgetter(f"data.{key}") for key in ("channels", "fit", "window", "plane", "classes")},
+}
 
 
 @dataclass(frozen=True)
@@ -190,6 +197,32 @@ def best_first(entries: Sequence[ComparedRun]) -> list[ComparedRun]:
         return -votes[name], name, last if metrics.is_lower_better(name) else -last
 
     return sorted(entries, key=rank)
+
+
+def why_incomparable(entries: Sequence[ComparedRun]) -> str:
+    """Why the distances of runs on one dataset cannot be ranked, and the fix; "" if they can."""
+    measured = [entry for entry in entries if entry.points and metrics.is_distance(entry.metric or "")]
+    known = [entry.run.experiment for entry in measured if entry.run.experiment is not None]
+    for what, value_of_run in IMAGE_SETTINGS.items():
+        if len(values := dict.fromkeys(str(value_of_run(settings)) for settings in known)) > 1:
+            return (
+                f"No run is named better: they differ in {what} ({', '.join(values)}), so their distances are measured "
+                "on different real images, or by different classifiers. To compare them, train with the same value."
+            )
+
+    names = [metrics.parse(entry.metric or "") for entry in measured]
+    if len({(name.family, name.source) for name in names}) > 1:
+        return (
+            "No run is named better: different networks have measured their distances. To compare them, run "
+            "degan evaluate on each with the same run.metrics."
+        )
+    if len(counts := sorted({name.samples or 0 for name in names})) > 1:
+        return (
+            f"No run is named better: their distances are from different numbers of samples "
+            f"({' and '.join(f'{one:,}' for one in counts)}), and fewer give a larger distance. To compare them, run "
+            f"degan evaluate on each with --samples {counts[-1]}."
+        )
+    return ""
 
 
 def data_comparison(entries: Sequence[ComparedRun]) -> DataComparison:

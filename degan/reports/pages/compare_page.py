@@ -50,7 +50,7 @@ def write_comparison(runs: Sequence[Path], page: Path) -> None:
     write_page(page, compare_page(entries, compare_data.groups(entries)))
 
 
-def compare_page(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
+def compare_page(entries: Sequence[ComparedRun], groups: Sequence[Group], list_url: str = "") -> str:
     sets = by_data(entries)
     blocks: list[Block] = [
         (
@@ -82,7 +82,7 @@ def compare_page(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str
         ]
     blocks += [*_runs(entries, styles), *_groups(groups), *_settings(entries)]
     subtitle = f"{many(len(entries), 'run')}, {many(len(groups), 'setting')}"
-    return render_page("Runs compared", subtitle, "degan compare", blocks)
+    return render_page("Runs compared", subtitle, "degan compare", blocks, list_url)
 
 
 def _styles(groups: Sequence[Group], drawn: Sequence[ComparedRun]) -> dict[str, int]:

@@ -18,6 +18,7 @@ from degan.reports.pages.compare_data import (
     differences,
     groups,
     private_differences,
+    why_incomparable,
 )
 from degan.reports.text import DASH, byte_size, count, finite, many, or_dash, seconds, short, word
 from degan.settings.dotted import MISSING
@@ -237,7 +238,9 @@ def _format_setting(value: object) -> str:
 
 
 def better_run(entries: Sequence[ComparedRun]) -> str:
-    """Name the best of runs on one dataset by its last value; "" unless two can be compared."""
+    """Name the best of runs on one dataset by its last value, or say why there is none; "" without two values."""
+    if why := why_incomparable(entries):
+        return why
     ranked = [entry for entry in best_first(entries) if entry.points]
     ranked = [entry for entry in ranked if entry.metric == ranked[0].metric]
     if len(ranked) < 2 or data_comparison(ranked).differences:
@@ -271,7 +274,8 @@ def as_markdown(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
         f"Cross-validation of {_plain('; '.join(names))}:\n\n{cross_validation.table(result).markdown().rstrip()}"
         for names, result in cross_validations(entries)
     ]
-    notes = _plain(" ".join(data_comparison(entries).sentences()))
+    reasons = filter(None, map(why_incomparable, by_data(entries).values()))
+    notes = _plain(" ".join([*reasons, *data_comparison(entries).sentences()]))
     return "\n\n".join([*(_markdown(*table) for table in tables), *filter(None, [notes]), *folds])
 
 

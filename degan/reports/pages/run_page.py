@@ -56,7 +56,7 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     "verdict": lambda run: [*verdict.advice(run), *verdict.summary(run), *verdict.across_sites(run)],
     "confusion": classes.confusion,
     "classes": classes.accuracies,
-    "quality": lambda run: [*realism.section(run), *exchange.diagram(run), *curves.quality(run)],
+    "quality": lambda run: [*realism.section(run), *exchange.diagram(run), *curves.quality(run), *realism.command(run)],
     # The rest.
     "by-class": lambda run: [*classes.utilities(run), *classes.other_confusions(run), *verdict.by_class(run)],
     "workers": workers.section,
@@ -85,7 +85,7 @@ def study_page(run: Run) -> str:
 def run_page(run: Run, shows_reals: bool = False) -> str:
     """Render the page. The user's real images are included only on request, because the file is meant to be shared."""
     if shows_reals or not samples.has_private_reals(run):
-        parts = render_sections(run)
+        parts = render_sections(run) | {"state": render_blocks(status.line(run, is_stored=True))}
     else:
         parts = render_sections(samples.without_reals(run)) | {"nearest": render_blocks(samples.left_out(run))}
         parts |= _without_names(run)
@@ -100,7 +100,8 @@ def _without_names(run: Run) -> dict[str, Markup]:
     words = Vocabulary(run.settings, [str(run.folder), *map(run.name_of, run.workers)])
     summaries = {worker: site_files.without_names(record, words) for worker, record in run.data.items()}
     shared = dataclasses.replace(run, data=summaries, log=words.censor_log("\n".join(run.log)).splitlines())
-    sections = {"state": status.line(run, words.censor), "data": data.section(shared), "log": status.log(shared)}
+    sections = {"state": status.line(run, words.censor, is_stored=True), "data": data.section(shared)}
+    sections["log"] = status.log(shared)
     sections["faults"] = faults.section(run, words.censor)
     return {name: render_blocks(blocks) for name, blocks in sections.items()}
 

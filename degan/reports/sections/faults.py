@@ -54,7 +54,8 @@ def fault_count(run: Run) -> int:
 def _faults(run: Run) -> Iterator[Fault]:
     if difference := final_weights.disagreement(run.folder):
         yield Fault(f"There is no joint model: {difference}.")
-    yield from (Fault(one.sentence, "absence") for one in losses.lost_workers(run))
+    absent = {one.worker: one.sentence for one in losses.lost_workers(run)}
+    yield from (Fault(sentence, "absence") for sentence in absent.values())
     yield from (Fault(sentence, "effect") for sentence, _ in losses.gaps(run))
 
     labels = Labels.of(run.experiment)
@@ -65,7 +66,9 @@ def _faults(run: Run) -> Iterator[Fault]:
         if hangs := hangs_of(run.folder / f"w{worker.number}"):
             hung = f"The training of {labels.name(worker.number)} hung {many(hangs, 'time')}"
             yield Fault(f"{hung}; if it was only slow, raise bus.stall_timeout_s.", "absence")
-        yield from _worker_faults(worker, labels)
+        deaths = losses.past_deaths(run, worker.number, worker.number in absent)
+        yield from (Fault(sentence, "absence") for sentence in deaths)
+        yield from _worker_faults(worker, labels, len(deaths))
         if lost := facts.lost_peers(run, worker):
             until = f", all of them again at {labels.step} {lost.back:,}" if lost.back is not None else ""
             seen = f"{lost.alive} of {lost.peers} peers alive at {labels.step} {lost.step:,}{until}"
@@ -109,10 +112,11 @@ def _events(run: Run) -> Table | None:
     return matrix.table("Events", ", ".join(f"{kind}: {count(number)}" for kind, number in kinds.items()) + ".")
 
 
-def _worker_faults(worker: WorkerRecord, labels: Labels) -> Iterator[Fault]:
+def _worker_faults(worker: WorkerRecord, labels: Labels, deaths: int) -> Iterator[Fault]:
     name = labels.name(worker.number)
-    for left, back in worker.restarts:
-        yield Fault(f"{name} restarted: from {labels.step} {left:,} back to {back:,}.", "absence")
+    for index, (left, back) in enumerate(worker.restarts):
+        sentence = f"{name} restarted: from {labels.step} {left:,} back to {back:,}."
+        yield Fault(sentence, "effect" if index < deaths else "absence")
     for first, last, steps in facts.solo_intervals(worker):
         span = f"{labels.step}s {first:,} to {last:,}"
         yield Fault(f"{name} trained alone in {steps:,} of the {span}: all of its peers were gone.", "effect")

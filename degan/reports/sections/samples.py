@@ -39,7 +39,7 @@ def sample_slider(run: Run) -> list[Block]:
     offered = sorted({image.step for image in run.sample_grids if image.step is not None} & set(steps_in(run.folder)))
     if len(offered) > 1:
         steps = ", ".join(map(str, offered))
-        notes.append(f"`degan generate RUN --step N` draws from an earlier model; N is one of {steps}.")
+        notes.append(f"`degan generate {run.argument} --step N` draws from an earlier model; N is one of {steps}.")
     if metrics.HELD_OUT + metrics.COPIES_SOURCE in run.measures:
         notes.append("A cross replaces a sample that is close to a training image.")
     block = SampleSlider(frames, reals, " ".join([*notes, _row_names(run)]).strip())

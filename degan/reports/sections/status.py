@@ -8,16 +8,17 @@ from degan.reports.blocks import Alert, Block, Code, Fold
 from degan.reports.headline import headline
 from degan.reports.sections import attendance, exchange, faults
 from degan.reports.text import many
-from degan.storage.runs import events, losses, resume_command, state, symptoms
+from degan.storage.runs import events, losses, resume_command, state
 from degan.storage.runs.folder import Run
 from degan.utils.spelling import short_list
 
 MAX_WARNINGS = 5
 
 
-def line(run: Run, censor: Callable[[str], str] = str) -> list[Block]:
-    """The status line, the workers' warnings, advice for each symptom, and each site's attendance."""
-    sentences = _warnings(run, censor) + [symptom.sentence for symptom in symptoms.detect(run, run.experiment)]
+def line(run: Run, censor: Callable[[str], str] = str, is_stored: bool = False) -> list[Block]:
+    """The status line, the workers' warnings, advice for each symptom, and each site's attendance; see `hints` too."""
+    lost = losses.lost_workers(run)
+    sentences = _warnings(run, censor) + [symptom.sentence for symptom in losses.current_symptoms(run, lost)]
     now = state.run_state(run)
     status = status_of(run, now, censor)
     if number := faults.fault_count(run):
@@ -28,13 +29,13 @@ def line(run: Run, censor: Callable[[str], str] = str) -> list[Block]:
         exchange.sentence(run),
         Alert(sentences) if sentences else None,
         *attendance.sentences(run),
-        *map(_as_note, resume_command.hints(run, now, losses.lost_workers(run))),
+        *map(_as_note, resume_command.hints(run, now, lost, is_stored)),
     ]
 
 
 def _as_note(hint: str) -> str:
     purpose, _, command = hint.partition(": ")
-    return f"{purpose.capitalize()}: `{command}`"
+    return f"{purpose[:1].upper()}{purpose[1:]}: `{command}`"
 
 
 def _warnings(run: Run, censor: Callable[[str], str]) -> list[str]:

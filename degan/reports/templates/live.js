@@ -10,7 +10,8 @@ const folds = new Map();
 
 function isInUse(place) {
   const slider = place.querySelector("[type=range]");
-  return place.querySelector(":popover-open, [type=range]:active") || slider?.value !== slider?.max;
+  const held = ":popover-open, [type=range]:active, .frames > :checked:not(:last-of-type)";
+  return place.querySelector(held) || slider?.value !== slider?.max;
 }
 
 function put(id, html) {
@@ -55,6 +56,8 @@ function arrange() {
   const body = table.tBodies[0];
   const rows = [...body.rows];
   for (const row of rows) row.hidden = !row.textContent.toLowerCase().includes(wanted);
+  const matches = rows.filter((row) => !row.hidden).length;
+  document.getElementById("matches").textContent = wanted && rows.length ? `${matches} of ` : "";
   // Only rows that are out of place move, so that a click or the focus in another one is not lost.
   let next = body.firstElementChild;
   for (const row of rows.sort(order)) {
@@ -80,6 +83,15 @@ table?.tHead.addEventListener("click", ({ target }) => {
   arrange();
 });
 arrange();
+
+// After Back, Chromium restores the ticks without an input event, and Firefox drops them.
+table?.closest("form").addEventListener("submit", () => {
+  history.replaceState([...table.querySelectorAll(":checked")].map((one) => one.id), "");
+});
+addEventListener("pageshow", () => {
+  for (const one of table?.querySelectorAll("[type=checkbox]") ?? []) one.checked ||= history.state?.includes(one.id);
+  setTimeout(arrange);
+});
 
 // --- the changes ---
 

@@ -26,3 +26,11 @@ def others_without(settings: Experiment, worker: int | None = None) -> str:
         # The first stage fixes the sites that all later stages sum over.
         return f"the others wait for it if its data is in their sums, and else continue while {least} sites are left"
     return "the others continue" + (f" while {least} sites are left, and else wait" if least > 1 else "")
+
+
+def alone_timeout_s(settings: Experiment) -> float | None:
+    """After how long a worker stops that has lost all its peers; None if it does not."""
+    traits = settings.mode.traits
+    if settings.bus.on_isolation != "stop" or traits.trains_alone or traits.exchanges_at_end:
+        return None
+    return settings.connect_timeout_s if sites_in_a_round(settings) == 1 else None

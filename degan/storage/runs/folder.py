@@ -12,6 +12,7 @@ Missing files are empty. Lines that are not JSON objects are skipped and counted
 import contextlib
 import os
 import re
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -135,6 +136,11 @@ class Run(Records):
     def name(self) -> str:
         """The experiment's name, or the folder's."""
         return self.experiment.name if self.experiment else self.folder.resolve().name
+
+    @property
+    def argument(self) -> str:
+        """The folder as a word of a shell command."""
+        return shlex.quote(str(self.folder.resolve()))
 
     @property
     def mode(self) -> str:

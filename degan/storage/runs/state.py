@@ -22,16 +22,24 @@ class WorkerState(NamedTuple):
     """A worker at one moment.
 
     Attributes:
-        name: training, finished, stopped, one of `FAILURES`, or one of `events.POLLED_ENDS`.
+        name: starting, training, finished, stopped, one of `FAILURES`, or one of `events.POLLED_ENDS`.
         why: a sentence that names the worker and the cause of its failure or absence; otherwise "".
         saved: the step of the checkpoint with which it has ended; its last record may be of another one.
         is_requested: whether it was asked to stop.
+        is_frozen: whether its process exists on this host, but does not answer.
+        is_awaited: whether the lease of such a worker still lasts.
     """
 
     name: str
     why: str = ""
     saved: int | None = None
     is_requested: bool = False
+    is_frozen: bool = False
+    is_awaited: bool = False
+
+    @property
+    def is_active(self) -> bool:
+        return self.name in ("starting", "training")
 
 
 class RunState(NamedTuple):
@@ -44,6 +52,7 @@ class RunState(NamedTuple):
         left_s: the estimated remaining time of an active run, if its speed is known.
         changed_s: when the run last wrote something, in seconds since 1970.
         minutes: the spent and the total minutes, if `run.minutes` limits the run.
+        is_starting: whether all workers are, so that the records are those of an earlier start.
     """
 
     name: Literal["running", "finished", "stopped", "failed"]
@@ -53,6 +62,7 @@ class RunState(NamedTuple):
     left_s: float | None
     changed_s: float
     minutes: tuple[float, float] | None = None
+    is_starting: bool = False
 
 
 def run_state(run: Run, live: Collection[int] = ()) -> RunState:
@@ -62,6 +72,8 @@ def run_state(run: Run, live: Collection[int] = ()) -> RunState:
     state = RunState("stopped", "", facts.steps(run) or 0, steps, None, last_write_s(run.folder), _minutes(run))
     if training := [number for number, one in states.items() if one.name == "training"]:
         return state._replace(name="running", left_s=_remaining_s(run, state, training))
+    if any(one.is_active or one.is_frozen for one in states.values()):
+        return state._replace(name="running", is_starting=all(one.is_active for one in states.values()))
 
     # The first to die is the cause; the others may have failed for lack of that worker.
     in_order = [states[number] for number in (*events.recorded_ends(run.folder), *states) if number in states]
@@ -88,14 +100,25 @@ def _worker_state(run: Run, number: int, seen: LifecycleEvent | None) -> WorkerS
     """`seen` is the end that the launcher has recorded."""
     home = run.folder / f"w{number}"
     pid = home / "pid"
+    name = run.name_of(number)
+    is_here = holder(pid) is not None
+    if is_here and (silent_s := events.silence_s(home)):
+        is_awaited = run.experiment is not None and silent_s < run.experiment.bus.lease_s
+        return WorkerState("no answer", f"{name} does not answer", is_frozen=True, is_awaited=is_awaited)
     # The lock detects a worker on another node of a job, whose process is not visible here.
-    if holder(pid) is not None or is_locked(pid):
+    if is_here or is_locked(pid):
         return WorkerState("training")
 
-    name = run.name_of(number)
     end = events.worker_end_event(home)
     own_end = end.name if end else ""
     seen_end = seen.name if seen else ""
+    if lock.is_held(run.folder):
+        if events.is_starting(run.folder):
+            return WorkerState("starting")
+        # The launcher would have seen it end. If it is extended, its records look complete until it has loaded.
+        if seen is None and events.has_process(home):
+            return WorkerState("training")
+
     # A worker may die after its last line. One that was away at the end has the final model, but no such line.
     has_last_line = (run.workers[number].step or 0) >= (run.planned_steps or 0)
     is_complete = (has_last_line and seen_end not in ("lost", "failed")) or _has_final_model(run, number)

@@ -4,7 +4,7 @@ The worker's log, the pages and the tables all use it. A symptom describes the c
 the run recovers. Durations are counted in batches, because in a mode with rounds one step may have many batches.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from degan.settings.schema.data import POINT_DATASETS
@@ -55,11 +55,14 @@ class Symptom(NamedTuple):
         return f"{self.what} ({self.evidence}): {self.advice}."
 
 
-def detect(records: Records, settings: Experiment | None) -> list[Symptom]:
-    """Detect the current symptoms, the most severe first. Without settings, only copies and leaks are detected."""
+def detect(records: Records, settings: Experiment | None, absent: Collection[int] = ()) -> list[Symptom]:
+    """Detect the current symptoms, the most severe first. Without settings, only copies and leaks are detected.
+
+    Of the `absent` workers, too, only these count: they say what may be published.
+    """
     seats = dict(enumerate(settings.seats)) if settings else {}
     shares = {worker: at[max(at)] for worker, at in records.measures.get(metrics.LEAKED, {}).items() if at}
-    symptoms = [*_detect(records, settings), *leak(shares)]
+    symptoms = [*_detect(records, settings, absent), *leak(shares)]
     return [symptom._replace(seat=seats.get(symptom.workers[0], "")) for symptom in symptoms]
 
 
@@ -77,7 +80,10 @@ def leak(shares: Mapping[int, float | None]) -> list[Symptom]:
     return [_symptom(LEAK, evidence, advice)] if evidence else []
 
 
-def _detect(records: Records, settings: Experiment | None) -> list[Symptom]:
+def _detect(records: Records, settings: Experiment | None, absent: Collection[int]) -> list[Symptom]:
+    def present(evidence: dict[int, str]) -> dict[int, str]:
+        return {worker: text for worker, text in evidence.items() if worker not in absent}
+
     symptoms = []
     if evidence := _memorisation(records):
         changes = ["train on more images", *_augment_advice(settings), "take an earlier checkpoint"]
@@ -86,18 +92,18 @@ def _detect(records: Records, settings: Experiment | None) -> list[Symptom]:
     if settings is None or settings.model is None:
         return symptoms
 
-    if evidence := _discriminator_dominates(records, settings):
+    if evidence := present(_discriminator_dominates(records, settings)):
         changes = [*_augment_advice(settings), "lower optimiser.discriminator_lr"]
         if settings.data.name not in POINT_DATASETS and settings.model.__struct_config__.tag != "projected":
             changes.append("use model.name: projected")
         symptoms.append(_symptom("The discriminator has won", evidence, _join_with_or(changes)))
 
-    if evidence := _class_collapse(records, settings):
+    if evidence := present(_class_collapse(records, settings)):
         changes = [] if settings.conditional else ["set conditional: true"]
         changes += ["let the workers exchange more often"] if _has_peers(settings) else []
         advice = _join_with_or(changes or ["train longer", "add samples of the missing classes"])
         symptoms.append(_symptom("Classes have collapsed", evidence, advice))
-    elif evidence := _low_variety(records, settings):
+    elif evidence := present(_low_variety(records, settings)):
         changes = ["set conditional: false"] if settings.conditional else []
         model = settings.model
         if isinstance(model, Projected) and model.class_gain > 1 and not model.class_gain_fades_after:

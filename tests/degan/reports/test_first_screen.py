@@ -126,7 +126,7 @@ def halfway(tmp_path):
 @pytest.mark.slow
 def test_a_running_run_has_its_progress_and_its_time_left(halfway):
     with hold(halfway / "w0" / "pid"), hold(halfway / "w1" / "pid"):
-        assert "Running 500 of 1,000 steps about 2 min left still improving Step 0" in text_of(halfway)
+        assert "Running 500 of 1,000 steps about 2 min left still improving classifier distance" in text_of(halfway)
         assert '<progress class="running" value="0.500"' in html_of(halfway)
         assert "seed 1 · as of 2" in text_of(halfway)
     assert "as of" not in text_of(halfway)
@@ -184,9 +184,15 @@ def test_all_of_it_is_on_the_first_screen_and_the_slider_works(tmp_path, width):
             box = page.locator(part).bounding_box()
             assert box["y"] + box["height"] <= 900 and box["width"] >= width / 4, part
         assert not page.is_visible("#frame-0")
+        # What a browser without view timelines shows, such as Firefox.
+        plain = browser.new_page(viewport={"width": width, "height": 900})
+        plain.set_content(html_of(folder).replace("@supports (timeline-scope", "@supports (unknown"))
+        assert plain.is_visible("#frame-1") and not plain.is_visible("#frame-0")
+        plain.click("#pick-frame-0")
+        assert plain.is_visible("#frame-0") and not plain.is_visible("#frame-1")
         drag(page, 0.1)
         page.wait_for_selector("#frame-0")
-        assert page.input_value(".film input") == "0" and not page.is_visible("#frame-1")
+        assert page.input_value(".film > input") == "0" and not page.is_visible("#frame-1")
         for fold in page.locator("summary").all():
             fold.click()
         assert page.evaluate("document.documentElement.scrollWidth") <= width
@@ -197,7 +203,7 @@ def test_all_of_it_is_on_the_first_screen_and_the_slider_works(tmp_path, width):
         page.set_content(html_of(folder))
         panel, image = (page.locator(part).bounding_box() for part in ("#samples", "#frame-1 img"))
         assert image["width"] > 0.9 * panel["width"] and image["y"] + image["height"] <= 900
-        slider, label = (page.locator(part).bounding_box() for part in (".film input", "#frame-1 figcaption"))
+        slider, label = (page.locator(part).bounding_box() for part in (".film > input", "#frame-1 figcaption"))
         assert 0 <= label["y"] - slider["y"] < 40
         assert image["height"] == pytest.approx(image["width"] * 728 / 519, abs=1)
 

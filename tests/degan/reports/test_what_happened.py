@@ -11,7 +11,7 @@ import pytest
 from degan.cli import compare, status
 from degan.reports.pages.overview import render_row
 from degan.storage.artifacts.image_grids import save_png
-from degan.storage.runs import lock, state, undrawn
+from degan.storage.runs import lock, run_id, state, undrawn
 from degan.storage.runs.folder import read_latest, read_run
 from degan.storage.runs.model_steps import steps_in
 from degan.utils.logs import Log
@@ -88,7 +88,7 @@ def test_a_death_is_told_at_once_and_counts_once(run, capsys):
 
         # On another host only the launcher sees a restart.
         launcher.record("returned", 1)
-        assert KILLED not in text_of(run)
+        assert "Running without" not in text_of(run) and f"{KILLED}; it was started again." in text_of(run)
 
 
 @pytest.mark.slow
@@ -121,12 +121,13 @@ def test_a_worker_that_left_is_marked_and_a_joint_stop_is_no_fault(run, tmp_path
 def test_the_commands_are_the_launchers_and_name_this_run(run, tmp_path, capsys):
     launcher_of(run)
     stop(run, 0, 503)
-    for text in (text_of(run), terminal(run, capsys)):
-        assert f"resume: cd {tmp_path} && {COMMAND} latest" in text
+    guard = f"{run_id.VARIABLE}={run_id.of(run)} "
+    for text, before in ((text_of(run), guard), (terminal(run, capsys), "")):
+        assert f"resume: cd {tmp_path} && {before}{COMMAND} latest" in text
 
     advance(run, 1000, 1000, 1000)
-    for text in (text_of(run), terminal(run, capsys)):
-        assert f"10 minutes more: cd {tmp_path} && {COMMAND} --minutes 10" in text
+    for text, before in ((text_of(run), guard), (terminal(run, capsys), "")):
+        assert f"10 minutes more: cd {tmp_path} && {before}{COMMAND} --minutes 10" in text
 
     copy = shutil.copytree(run, tmp_path / "copy")
     assert f"degan local {copy} --out {copy} --code net.py --resume --minutes 10" in text_of(copy)

@@ -296,9 +296,15 @@ def test_a_page_of_another_site_cannot_read_by_a_name_of_its_own(runs):
         assert client.get("/", headers={"Host": "evil.example"}).status_code == 400
 
 
-def test_a_folder_that_is_not_there_and_a_port_that_is_taken(runs):
-    with pytest.raises(UsageError, match="nowhere"):
-        RunCache([Path("nowhere")])
+def test_a_folder_may_be_made_later(tmp_path, monkeypatch):
+    monkeypatch.setattr("launch.dashboard.run_cache.LOOK_S", 0.0)
+    cache = RunCache([tmp_path / "later"])
+    assert "No run yet" in cache.overview()["count"].html
+    make_run(tmp_path / "later/first")
+    assert cache.overview()["count"].html == "1 run"
+
+
+def test_a_port_that_is_taken(runs):
     with (
         socket.create_server(("127.0.0.1", 0)) as taken,
         pytest.raises(UsageError, match="in use.*--port"),
@@ -343,7 +349,7 @@ def test_a_run_is_watched_in_a_browser_while_it_trains(tmp_path):
                 page.wait_for_timeout(300)
             assert len(steps) >= 20 or (local.poll() is not None and len(steps) > 5)
             page.wait_for_selector("#frame-3", state="attached", timeout=60_000)
-            page.press(".film input", "ArrowLeft")
+            page.press(".film > input", "ArrowLeft")
             page.wait_for_selector(".frames figure:visible:not(:last-child)")
             assert page.locator(".frames figure:visible").count() == 1
             for width in (360, 1920):

@@ -173,3 +173,15 @@ def test_a_run_on_three_hosts_is_followed_until_they_are_lost(page, tmp_path):
             assert page.inner_text(".state") == "Running without 2 workers"
         for worker in workers[:2]:
             worker.bus.close()
+
+
+def test_the_list_works_after_a_comparison_and_counts_the_matches(page):
+    for name in ("one", "two"):
+        page.check(f"#tick-{name}")
+    page.click("#compare")
+    page.wait_for_selector(".lead")
+    page.go_back()
+    page.click("#compare")
+    page.click("text=All runs")
+    page.fill("#filter", "nothing like this")
+    assert page.inner_text(".bar .soft").startswith("0 of ")

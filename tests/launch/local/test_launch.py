@@ -334,7 +334,7 @@ def test_a_killed_worker_is_reported_and_the_others_go_on(launch, tmp_path):
     run = launch(todo={"0": "wait", "1": "wait"})
     run.until("w0 training", "w1 training")
     os.kill(int((tmp_path / "run/w1/pid").read_text()), signal.SIGKILL)
-    run.until("worker 1 died: killed by SIGKILL; the others continue", "restart it with: ")
+    run.until("worker 1 died: killed by SIGKILL; the last worker stops in ", "restart it with: ")
     assert "worker 1 --config run/experiment.yaml --out run --resume latest" in run.text
     assert re.search("Running without worker 1 .* worker 1 died: killed by SIGKILL", text_of(tmp_path / "run"))
     open_gate(tmp_path / "run/w0")

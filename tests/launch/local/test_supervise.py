@@ -11,6 +11,7 @@ from launch import processes
 from launch.interrupts import Interrupted, Interrupts
 from launch.local import run as local
 from launch.local.plan import Limits
+from launch.local.silence import Silences
 from launch.local.stopping import StopWatch
 from launch.local.supervise import RunOutcome, Supervisor
 
@@ -25,6 +26,7 @@ class StandInWorker:
         self.code: int | None = None
         self.adopted_pid: int | None = None
         self.has_recovered = False
+        self.last_beat_s: float | None = None
 
     def describe_exit(self) -> str:
         return processes.describe_exit(self.code)
@@ -85,6 +87,7 @@ class Script:
         self.interrupts.wait = self.wait
         self.events: list = []
         log = SimpleNamespace(log=self.said.append, record=lambda *event: self.events.append(event))
+        log.record_restart = lambda worker, command: None
         limits = Limits(together_s=60, terminate_s=10, hung_s=0)
         self.supervisor = Supervisor(self.fleet, self.servers, self.interrupts, log, limits, self.look, **options)
 
@@ -137,6 +140,48 @@ def test_a_worker_that_still_hangs_after_the_others_is_ended(tmp_path, activity,
     one.fleet.workers[2].folder, one.fleet.when_stopped = tmp_path, {2: -9}
     (tmp_path / "events.jsonl").write_text(f'{{"event": "activity", "activity": "{activity}"}}\n')
     assert one.ended() == (code, None) and one.fleet.workers[1].code == 0 and one.looks > 3
+
+
+def with_clock(one: Script, monkeypatch) -> Script:
+    """Each look takes 10 s."""
+    monkeypatch.setattr("launch.local.supervise.time", SimpleNamespace(monotonic=lambda: 10.0 * one.looks))
+    one.supervisor._silences = Silences(lambda: 10.0 * one.looks)
+    one.supervisor._needed_at = 0.0
+    return one
+
+
+@pytest.mark.parametrize("other", [0, 3, -9], ids=["finished", "alone", "killed"])
+def test_a_worker_without_a_heartbeat_is_ended_after_the_others(monkeypatch, other):
+    one = with_clock(Script(2, {8: {0: other}}), monkeypatch)
+    one.fleet.workers[1].last_beat_s, one.fleet.when_stopped = 1.0, {1: -9}
+    assert one.run().exit_code == (3 if other == 3 else 1) and one.fleet.calls == ["terminate"] and one.looks > 8
+    assert one.events[0] == ("no answer", 1, "worker 1 does not answer")
+
+
+@pytest.mark.parametrize("is_adopted", [False, True], ids=["stuck in a driver", "restarted by hand"])
+def test_a_silent_process_that_cannot_be_ended_is_left_behind(monkeypatch, is_adopted):
+    one = with_clock(Script(2, {1: {1: -9 if is_adopted else None}, 2: {0: 0}}), monkeypatch)
+    worker, one.fleet.when_stopped = one.fleet.workers[1], {1: None}
+    worker.last_beat_s, worker.adopted_pid = 1.0, 77 if is_adopted else None
+    assert one.ended() == (1, None) and "worker 1 is lost: it does not answer" in one.said[-1]
+
+
+@pytest.mark.parametrize("state", ["beats", "wakes", "has finished"])
+def test_a_slow_worker_is_awaited(tmp_path, monkeypatch, state):
+    one = with_clock(Script(2, {6: {0: 0}, 15: {1: 0}}), monkeypatch)
+    worker = one.fleet.workers[1]
+    worker.folder = tmp_path
+    if state == "has finished":
+        (tmp_path / "events.jsonl").write_text('{"event": "finished"}\n')
+
+    def last_beat_s(_):
+        return {"beats": one.looks, "wakes": max(5, one.looks), "has finished": 1}[state]
+
+    monkeypatch.setattr(StandInWorker, "last_beat_s", property(last_beat_s), raising=False)
+    assert one.ended() == (0, None) and one.fleet.calls == []
+    assert [event[0] for event in one.events if event[1] == 1] == (
+        ["no answer", "returned"] if state == "wakes" else []
+    )
 
 
 @pytest.mark.parametrize(

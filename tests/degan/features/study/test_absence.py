@@ -1,15 +1,11 @@
 """What the user is told about the other sites when one drops out follows the rule by which a service runs them."""
 
-from types import SimpleNamespace
-
 import pytest
 
 import degan.settings
 from degan.features.study.status.stop_message import stop_message
 from degan.storage.runs import absence
 from degan.storage.runs.folder import SETTINGS
-from launch.local.plan import Limits
-from launch.local.supervise import Supervisor
 from tests.launch.local.test_supervise import Script
 
 PLAIN = {
@@ -49,9 +45,17 @@ def test_nobody_waits_for_a_site_that_only_tests():
     assert ["wait" in absence.others_without(settings, worker) for worker in (2, 3)] == [True, False]
 
 
-@pytest.mark.parametrize(("least", "verb"), [(2, "continue"), (3, "wait")])
-def test_the_launcher_says_whether_the_others_wait_for_a_dead_worker(least, verb):
-    one = Script(3, {1: {0: -9}, 3: {1: 0, 2: 0}})
-    log = SimpleNamespace(log=one.said.append, record=lambda *event: None)
-    Supervisor(one.fleet, None, one.interrupts, log, Limits(), one.look, least_workers=least).run()
-    assert f"the others {verb}" in one.said[0]
+@pytest.mark.parametrize(
+    ("workers", "setting", "said"),
+    [
+        (3, "bus.min_peers=1", "the others continue"),
+        (3, "bus.min_peers=2", "the others wait"),
+        (2, "connect_timeout_s=45", "the last worker stops in 45 s"),
+        (2, "bus.on_isolation=go_on", "the others continue"),
+    ],
+)
+def test_the_launcher_says_whether_the_others_wait_for_a_dead_worker(workers, setting, said):
+    settings = degan.settings.load("smoke", [f"peers={workers}", setting])
+    one = Script(workers, {1: {0: -9}, 3: dict.fromkeys(range(1, workers), 0)}, settings=settings)
+    one.run()
+    assert said in one.said[0]
