@@ -17,7 +17,7 @@ from degan.features.script.schedules import Schedules
 from degan.features.script.score_statistics import Scores
 from degan.features.script.site import ScriptSite, StopScript
 from degan.features.script.tensors import Networks
-from degan.features.script.weight_sample import OwnWeights
+from degan.features.script.weight_history import WeightHistory
 
 
 class Rounds:
@@ -38,8 +38,10 @@ class Rounds:
         rank: this process's rank.
         site: the worker of this process; None for a script that trains alone, and on ranks other than 0.
         shared: the names of the tensors that a round replaces.
-        own_weights: what this site had before each round.
+        history: the weights that this site has had.
+        refusal: why a file of the script cannot get the joint model.
         evidence: the results of `degan.score`.
+        before_round: functions to call once, when the open pass ends, or the script leaves it.
         after_round: functions to call once, when the open round ends. The argument says whether the model then has
             the shared weights; it has not if the script leaves first.
     """
@@ -60,7 +62,9 @@ class Rounds:
         self._metrics: dict[str, float] = {}
         self.evidence = ScoreTracker(networks)
         self.shared: set[str] = set()
-        self.own_weights = OwnWeights()
+        self.history = WeightHistory()
+        self.refusal: UsageError | None = None
+        self.before_round: list[Callable[[], None]] = []
         self.after_round: list[Callable[[bool], None]] = []
 
     @property
@@ -96,7 +100,7 @@ class Rounds:
                     yield from self._numbers_of_pass()
         except GeneratorExit:
             # Many loops end by their own `break`. An exception that is raised here would only be printed.
-            if self.index == self._total - 1 and not is_raising(line):
+            if not is_raising(line) and (self.index == self._total - 1 or self._has_saved()):
                 with contextlib.suppress(StopScript):
                     self.end()
             raise
@@ -108,6 +112,8 @@ class Rounds:
             for done in self._iterations_of_pass():
                 self.fraction = done / self.iterations.per_round - self.index
                 yield self.iterations.number(done)
+                if self.iterations.per_round > 1:
+                    self.history.note_own()
             return
 
         yield self.clock.steps
@@ -117,6 +123,7 @@ class Rounds:
     def count_step(self) -> bool:
         """After a step of a pass by the clock, on all ranks: returns whether the pass is over."""
         assert self.clock is not None, "the loop has seconds"
+        self.history.note_own()
         self.fraction = self.clock.count_step(check_count("work", self.work, least=1))
         if self.site is not None:
             self.site.note_progress()
@@ -142,6 +149,7 @@ class Rounds:
     def end(self) -> None:
         """End the open pass now. The model then has the weights of the next pass, or the final ones."""
         if self.is_open:
+            self._call_before_round()
             self.is_open = False
             self.fraction = 0.0
             self._advance(has_trained=True)
@@ -154,12 +162,26 @@ class Rounds:
 
     def leave(self) -> None:
         """Leave the run, unless it is over. The open pass does not count."""
+        self._call_before_round()
         self.is_open = self._is_ready = False
         self._has_left = not self.is_finished
         self.evidence.close(self.is_finished)
         if self.site is not None:
             self.site.leave()
         self._call_after_round(is_shared=False)
+
+    def refuse(self, error: UsageError) -> None:
+        """Stop the run after the open round, and then end with this error."""
+        self.refusal = self.refusal or error
+
+    def _has_saved(self) -> bool:
+        """Whether the open pass has saved a model, which only its round can make the joint one."""
+        return False
+
+    def _call_before_round(self) -> None:
+        due, self.before_round = self.before_round, []
+        for function in due:
+            function()
 
     def _call_after_round(self, is_shared: bool) -> None:
         while self.after_round:

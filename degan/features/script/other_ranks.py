@@ -33,7 +33,8 @@ def run_rank(home: Path, command: Sequence[str]) -> int:
     model_saves.install()
     guard.install(home)
     ending = execute(command)
-    if (error := error_of(ending, command[0])) is None:
+    refusal = model_saves.conclude()
+    if (error := error_of(ending, command[0]) or refusal) is None:
         return int(ending.code or 0) if isinstance(ending, StopScript) else 0
 
     error = UsageError(f"rank {rank}: {error}")

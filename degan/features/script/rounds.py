@@ -12,10 +12,11 @@ import os
 import secrets
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.errors import UsageError
@@ -26,8 +27,10 @@ from degan.features.script.carried_state import CarriedState, carried_objects
 from degan.features.script.clock import Clock
 from degan.features.script.declared_rates import DeclaredRates
 from degan.features.script.files import guard
+from degan.features.script.files.layout import Note, add_note
 from degan.features.script.files.writers import RESULT
 from degan.features.script.idle import PASSES_PER_CHECK, IdleWatch
+from degan.features.script.initial import OwnStart
 from degan.features.script.iterations import Iterations, check_count
 from degan.features.script.kept_state import Kept, KeptState, as_list, with_variables
 from degan.features.script.labels import describe_difference, label_facts, undeclared_label_facts
@@ -39,9 +42,9 @@ from degan.features.script.place import RoundsCall
 from degan.features.script.samplers import advance_loaders, reseed_samplers
 from degan.features.script.schedules import Schedules
 from degan.features.script.site import LoopState, ScriptSite, StopScript
-from degan.features.script.tensors import WEIGHT_COPIES, Networks, ScriptTensors, Tensors
-from degan.features.script.turns import Finished, ToScript, Train, Trained
-from degan.features.script.weight_sample import OwnWeights
+from degan.features.script.tensors import WEIGHT_COPIES, Networks, ScriptTensors, Tensors, tensors_of
+from degan.features.script.turns import Finished, Stopped, ToScript, Train, Trained
+from degan.features.script.weight_history import WeightHistory
 from degan.outgoing.fields import UPDATES
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.transfers import assign
@@ -224,11 +227,14 @@ class WorkerRounds(Rounds):
     def _advance(self, has_trained: bool) -> None:
         if self.site is not None:
             self.site.set_training(False)
+        own_start = None
         try:
             if not has_trained:
-                self._begin_loop()
+                own_start = self._begin_loop()
             else:
-                self.own_weights.end_pass(self.index + 1)
+                if not self._idle.are_single_steps:
+                    self.history.refresh()
+                self.history.note_own()
                 self._before_pass = None
                 self.schedules.end()
                 self._check_schedules()
@@ -238,7 +244,8 @@ class WorkerRounds(Rounds):
             self._waiting_state = None if is_on_demand else self._kept.saved()
             if self._carried is not None:
                 self._carried.note()
-            self._ranks.sum(0)
+            if self._ranks.sum(self.refusal is not None)[0]:
+                self._stop_for_refusal()
             action = self._exchange_with_worker(self.site, has_trained) if self.site is not None else None
             kind, index, restored = self._ranks.tell(action)
             while kind == GATHER:
@@ -246,8 +253,7 @@ class WorkerRounds(Rounds):
                 kind, index, restored = self._ranks.tell()
             self._waiting_state = []
             if kind == STOP:
-                self._has_left = True
-                raise StopScript(0)
+                self._stop(index)
 
             if self.site is not None and WEIGHT_COPIES in self.networks:
                 # A state that is loaded below may overwrite the copies in place.
@@ -269,7 +275,11 @@ class WorkerRounds(Rounds):
                 self.site.learner.push()
             if self._ranks.count > 1:
                 self._ranks.share(self._tensors.now(), self._mutable_names)
-            self.own_weights.end_round()
+            self.history.note_joint()
+            if restored or (self.index and not has_trained):
+                self.history.is_complete = False
+            elif own_start is not None:
+                self._check_start(own_start)
             if restored or not has_trained:
                 self._restart()
         except UsageError as error:
@@ -290,14 +300,72 @@ class WorkerRounds(Rounds):
             if self.site is not None:
                 self.site.set_training(True)
 
-    def _begin_loop(self) -> None:
+    def _stop(self, rounds: int) -> NoReturn:
+        """End the script. If its last pass has made so many `rounds`, what it has saved gets the joint model first."""
+        self._has_left = True
+        if rounds and self._ranks.sum(len(self.after_round))[0]:
+            self.index = rounds
+            if self.site is not None:
+                self.site.learner.push()
+            self._ranks.share(self._tensors.now(), self._mutable_names)
+            self.history.note_joint()
+            self._call_after_round(is_shared=True)
+        raise StopScript(0)
+
+    def _has_saved(self) -> bool:
+        if not self.is_open:
+            return False
+        self._call_before_round()
+        return any(self._ranks.sum(len(self.after_round), self.refusal is not None))
+
+    def _stop_for_refusal(self) -> None:
+        for rank in range(1, self._ranks.count):
+            why = self._ranks.tell(str(self.refusal or ""), rank)
+            if why and self.site is not None:
+                self.refuse(UsageError(f"rank {rank}: {why}"))
+        if self.site is not None:
+            self.site.request_stop()
+
+    def refuse(self, error: UsageError) -> None:
+        if self.refusal is None and not self.evidence.is_closed:
+            self._announce(f"warning: {error}; the run stops, and keeps its training")
+        super().refuse(error)
+
+    def _begin_loop(self) -> OwnStart | None:
+        """Returns the script's initial weights, if the worker may get others."""
         if (files := guard.current()) is not None:
             files.view.writers.stage = RESULT
-        weights = [one for one in self._tensors.layout.trained if one.names[0] in self.networks.trained]
-        # A short pass must not wait for the device.
-        if weights and not self._idle.are_short:
-            name = max(weights, key=lambda one: one.size).names[0]
-            self.own_weights = OwnWeights(lambda: self._tensors.now()[name])
+        if os.environ.get(environment.WORKERS) == "1":
+            return None
+
+        weights = self.shared & self.networks.trained
+        averages = {name for name in self.shared if not weights.isdisjoint(self.networks.sources.get(name, ()))}
+        self.history = WeightHistory(lambda: tensors_of(self.networks), weights | averages)
+        self.history.note_joint()
+        if not self._idle.are_short:
+            register_optimizer_step_post_hook(self._note_step)
+        if self.site is None:
+            return None
+        return OwnStart({name: one for name, one in self._tensors.now().items() if name in weights})
+
+    def _note_step(self, *_: object) -> None:
+        if not torch.compiler.is_compiling() and self.is_open:
+            self.history.note_own()
+
+    def _check_start(self, own: OwnStart) -> None:
+        """Say whose initial weights count. Raises UsageError: the run drops weights that the script has loaded."""
+        assert self.site is not None, "only rank 0 compares them"
+        replaced = own.replaced(self._tensors.now())
+        with guard.paused():
+            add_note(self.site.home, Note("took" if replaced else "kept"))
+        if replaced and (file := own.source(replaced)) is not None:
+            self.site.must_start_again = True
+            raise UsageError(
+                f"this worker has loaded weights from {os.path.relpath(file)}, but the run begins with other ones, "
+                "those of the worker with the lowest number; load the same weights at all workers, or only at that one"
+            )
+        if replaced:
+            self._log("this worker's initial weights are replaced by those of the worker with the lowest number")
 
     def _restart(self) -> None:
         """Before the first pass, and after a checkpoint was loaded: do not repeat what was drawn or spent before."""
@@ -402,7 +470,8 @@ class WorkerRounds(Rounds):
         if not isinstance(message, Train | Finished):
             if site.learner.failure is not None:
                 raise site.learner.failure
-            return STOP, 0, None
+            is_exchanged = has_trained and isinstance(message, Stopped) and site.exchanged_step == site.step
+            return STOP, site.step if is_exchanged else 0, None
         self._check_untrained_averages(site, isinstance(message, Finished))
         self._raise_rejection(site)
         if self.clock is not None and isinstance(message, Train):

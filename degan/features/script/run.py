@@ -11,7 +11,7 @@ from pathlib import Path
 
 from degan.core.job.incarnation import Incarnation
 from degan.errors import UsageError
-from degan.features.script import early_failure, environment, rounds, site
+from degan.features.script import early_failure, environment, refused, rounds, site
 from degan.features.script.execute import error_of, execute
 from degan.features.script.files import guard, model_saves, rerun, summary
 from degan.features.script.other_ranks import OtherRanks, run_rank
@@ -45,12 +45,28 @@ def run(first: Incarnation, command: Sequence[str], startup_lock: StartupLock, i
             return _run(script_site, first, command, startup_lock)
 
     os.environ[environment.OUT] = str(script_site.home / OUT)
+    refused.clear(script_site.home)
     try:
         with _announcing_failure(script_site):
             return _run(script_site, first, command, startup_lock)
+    except UsageError:
+        _mark_refusal(script_site)
+        raise
     finally:
         with guard.paused():
             _conclude(script_site)
+
+
+def _mark_refusal(script_site: ScriptSite) -> None:
+    """Say what the corrected command can do with the run. After other errors in a trained run, the user decides."""
+    loop = rounds.current()
+    with guard.paused():
+        if loop is not None and loop.refusal is not None:
+            refused.mark(script_site.home, can_continue=not loop.is_finished)
+        elif script_site.must_start_again:
+            refused.mark(script_site.home, can_continue=False)
+        elif not refused.has_trained(script_site.home.parent):
+            refused.mark(script_site.home, can_continue=True)
 
 
 def _conclude(script_site: ScriptSite) -> None:
@@ -86,6 +102,7 @@ def _run(script_site: ScriptSite, first: Incarnation, command: Sequence[str], st
         model_saves.install()
         guard.install(script_site.home)
         exception = execute(command)
+        refusal = model_saves.conclude()
         cause = other_ranks.first_error()
         startup_lock.end()
         if isinstance(exception, KeyboardInterrupt) and not script_site.has_started:
@@ -93,6 +110,7 @@ def _run(script_site: ScriptSite, first: Incarnation, command: Sequence[str], st
         error = script_site.failure
         if error is None and (variables := error_of(exception, script)) is not None:
             error = cause or variables
+        error = error or refusal
         if error is None and not script_site.has_started:
             unused = "never calls" if rounds.current() is None else "never iterates over"
             error = UsageError(

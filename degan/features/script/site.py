@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from degan import user_code
 from degan.core.job.incarnation import Incarnation
+from degan.core.job.process.signals import Signals
 from degan.errors import DamagedError, UsageError
 from degan.features.script import environment, refusals
 from degan.features.script.constants import ConstantBuffers
@@ -110,7 +111,8 @@ class ScriptSite:
         rejection: why the script must stop before its next pass.
         work: that of all passes of the script, including any before a resume; without a clock, their number.
         note_progress: tells the watch for hangs that the script advances.
-        next_step: the step that the worker has begun.
+        next_step, exchanged_step: the step that the worker has begun, and the latest whose exchange has ended.
+        must_start_again: whether `failure` shows that the run has begun wrongly, so that a resume would not help.
         test: the final model's metrics. They are recorded when the script ends, because a second test voids them.
         foreign_files: the files with another site's data that the script has read before that test.
         write_metrics: writes the metrics of a step; set by the worker's loop.
@@ -125,7 +127,8 @@ class ScriptSite:
         self.command = list(command)
         self.folder = Path.cwd()
         self.began_s = time.time()
-        self.step = self.next_step = self.work = 0
+        self.step = self.next_step = self.exchanged_step = self.work = 0
+        self.must_start_again = False
         self.note_progress: Callable[[], None] = lambda: None
         self.gather_kept: Callable[[], list[Kept]] = list
         self.restored: list[Kept] | None = None
@@ -204,6 +207,11 @@ class ScriptSite:
             self.rejection = self.rejection or UsageError(why)
         else:
             self.console.announce(f"warning: {why}")
+
+    def request_stop(self) -> None:
+        """Stop the run between two rounds, as `degan stop` does."""
+        if isinstance(signals := self._first.signals, Signals):
+            signals.is_together = True
 
     def use_single_steps(self) -> None:
         self.settings = with_single_steps(self.settings)

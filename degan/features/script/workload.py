@@ -219,6 +219,7 @@ class ScriptWorkload(Workload):
         self.script.next_step = step
 
     def end_step(self, step: int, bus: Bus) -> None:
+        self.script.exchanged_step = step
         if self._gossip_averages is not None:
             self._gossip_averages.end_step(step, bus)
         checksums = self.script.first_updates

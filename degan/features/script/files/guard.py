@@ -12,6 +12,7 @@ import itertools
 import json
 import os
 import shutil
+import stat
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -71,6 +72,8 @@ class Guard:
             (os, "link", self._link, 2),
         ):
             patches.wrap(owner, name, functools.partial(self._guarded, method, count))
+        patches.wrap(os, "stat", self._stat)
+        patches.wrap(os, "lstat", self._stat)
         patches.wrap(os, "symlink", self._symlink)
         patches.wrap(os, "makedirs", self._make_with_parents)
         patches.wrap(Path, "mkdir", self._make_with_parents)
@@ -128,6 +131,20 @@ class Guard:
 
     # --- folders ------------------------------------------------------------------------------
 
+    def _stat(self, original: Function, /, *args: Any, **kwargs: Any) -> Any:
+        """A script may delete all but its newest folder, so the other workers must not change a folder's time."""
+        status = original(*args, **kwargs)
+        if not stat.S_ISDIR(status.st_mode) or not args or not self._is_script(args[:1], kwargs):
+            return status
+        with self.paused():
+            time_ns = self.view.folder_time_ns(self.view.locate(args[0]))
+        if time_ns is None:
+            return status
+        # The fields that are not part of the tuple, as they are pickled.
+        named = status.__reduce__()[1][1]
+        named |= {"st_mtime": time_ns / 1e9, "st_ctime": time_ns / 1e9, "st_mtime_ns": time_ns, "st_ctime_ns": time_ns}
+        return os.stat_result((*status[:8], time_ns // 10**9, time_ns // 10**9), named)
+
     def _list(self, call: Function, place: str) -> Any:
         return call(place) if self.view.lists_plainly(place) else self.view.listing(place)
 
@@ -180,11 +197,14 @@ class Guard:
             for entry in entries:
                 view.writers.release(entry.place)
             return
-        for entry in entries if is_tree else entries[-1:]:
+        entries = entries if is_tree else entries[-1:]
+        # What native code has written may be any worker's, so the last one to remove a folder removes it.
+        needed = {entry.place for entry in entries if entry.is_folder and view.leave_folder(entry.place)}
+        for entry in entries:
             with contextlib.suppress(FileNotFoundError):
                 if entry.is_folder:
                     view.remove_folder(entry.place)
-                else:
+                elif os.path.dirname(entry.place) not in needed or view.has_writer(entry.place):
                     view.remove(entry.place)
 
     def _rename(self, call: Function, old: str, new: str) -> None:

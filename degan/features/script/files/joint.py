@@ -37,9 +37,9 @@ _WRITTEN: weakref.WeakSet[io.IOBase] = weakref.WeakSet()
 def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
     """Call `save(*args, **kwargs)` when the model has the joint weights: at the end of the current round.
 
-    Use it for what degan does not follow by itself, such as an ONNX export, or a copy of the best model. Outside of a
-    pass, and in a script without peers, the call is made at once. If the script leaves its loop first, it saves the
-    site's own weights, with a warning.
+    Use it for a save that degan refuses to mend, such as an ONNX export, or for a copy of the best model. Outside of a
+    pass, and in a script without peers, the call is made at once. If the round cannot end, as after an error,
+    it saves the site's own weights, with a warning.
 
     Args:
         save: any function, such as `pickle.dump`, `torch.onnx.export` or a lambda.
@@ -58,7 +58,7 @@ def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         save(*args, **kwargs)
     elif loop.is_open:
         _check_arguments(loop, [*args, *kwargs.values()])
-        save = keeping_averages(loop, save)
+        save = _keeping_averages(loop, save)
         loop.after_round.append(functools.partial(_save, loop, save, args, kwargs))
         _Pending.watch(_named(args, kwargs))
     else:
@@ -66,14 +66,19 @@ def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         _save(loop, save, args, kwargs, is_shared=loop.is_finished or (loop.index > 0 and not loop.evidence.is_closed))
 
 
-def keeping_averages(loop: Rounds, save: Callable[..., Any]) -> Callable[..., Any]:
+def swapped_averages(loop: Rounds) -> dict[str, Shadow]:
+    """The EMAs that the script has copied into their networks, by name."""
+    return {name: one for name, one in loop.networks.items() if isinstance(one, Shadow) and _is_swapped_in(one)}
+
+
+def _keeping_averages(loop: Rounds, save: Callable[..., Any]) -> Callable[..., Any]:
     """The function for a later call, in which the networks have the weights of the EMAs that they have now."""
-    swapped = [one for one in loop.networks.values() if isinstance(one, Shadow) and _is_swapped_in(one)]
+    swapped = list(swapped_averages(loop).values())
     if not swapped or not loop.has_changed():
         return save
 
     def with_averages(*args: Any, **kwargs: Any) -> None:
-        with holding([pair for average in swapped for pair in average.pairs()]):
+        with _holding([pair for average in swapped for pair in average.pairs()]):
             save(*args, **kwargs)
 
     return with_averages
@@ -84,7 +89,7 @@ def _is_swapped_in(average: Shadow) -> bool:
 
 
 @contextlib.contextmanager
-def holding(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[None]:
+def _holding(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[None]:
     """A context in which the first tensor of each pair has the values of the second."""
     pairs = [(tensor, source) for tensor, source in pairs if memory_of(tensor) != memory_of(source)]
     own = [tensor.detach().to("cpu", copy=True) for tensor, _ in pairs]
@@ -107,7 +112,7 @@ def _check_arguments(loop: Rounds, arguments: list[Any]) -> None:
                 "degan.save_joint: this kind of file cannot be opened again; give a function that opens it"
             )
 
-    given = {memory_of(one) for _, one in tensors_in(arguments)}
+    given = {memory_of(one) for one in _tensors_in(arguments)}
     if given and given.isdisjoint(map(memory_of, tensors_of(loop.networks).values())):
         raise UsageError(
             "degan.save_joint: no tensor of the arguments belongs to the model, and a copy keeps this site's weights; "
@@ -120,21 +125,21 @@ def memory_of(tensor: torch.Tensor) -> int:
     return tensor.data_ptr() if is_plain else id(tensor)
 
 
-def tensors_in(value: Any, key: str = "", seen: set[int] | None = None) -> Iterator[tuple[str, torch.Tensor]]:
-    """The tensors in nested containers and networks, each with its innermost key."""
+def _tensors_in(value: Any, seen: set[int] | None = None) -> Iterator[torch.Tensor]:
+    """The tensors in nested containers and networks."""
     if isinstance(value, torch.Tensor):
-        yield key, value
+        yield value
     elif isinstance(value, nn.Module):
-        yield from (*value.named_parameters(), *value.named_buffers())
+        yield from (*value.parameters(), *value.buffers())
     elif isinstance(value, dict | list | tuple):
         seen = set() if seen is None else seen
         if id(value) in seen:
             return
         seen.add(id(value))
-        for name, one in value.items() if isinstance(value, dict) else enumerate(value):
+        for one in value.values() if isinstance(value, dict) else value:
             # A script may save millions of plain values.
             if not isinstance(one, (int, float, str)):
-                yield from tensors_in(one, str(name), seen)
+                yield from _tensors_in(one, seen)
 
 
 def _named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[str]:

@@ -25,7 +25,9 @@ ADVICE = "write a worker's own files to {out} or degan.out()"
 exists = functools.partial(os.access, mode=os.F_OK, follow_symlinks=False)
 lstat = os.lstat
 
-Kind = Literal["began", "trained", "read", "foreign", "mixed", "updated", "made", "left", "handed", "joint"]
+Kind = Literal[
+    "began", "kept", "took", "trained", "read", "foreign", "mixed", "updated", "made", "left", "handed", "joint"
+]
 
 
 class OwnVersions:
@@ -39,6 +41,12 @@ class OwnVersions:
         is_inside = f"{place}/".startswith(self._start)
         return self._files + place[len(self._start) :] if is_inside else self._elsewhere + place
 
+    def place(self, path: str) -> str:
+        """The inverse of `path`; any other path is its own place."""
+        if path.startswith(self._files):
+            return self._start + path.removeprefix(self._files)
+        return path.removeprefix(self._elsewhere) if path.startswith(f"{self._elsewhere}/") else path
+
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a worker's script has done with a place.
@@ -46,6 +54,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     | kind | the script has |
     | --- | --- |
     | `began` | begun its loop at `time_s`, when all workers of the run folder had reached theirs |
+    | `kept`, `took` | begun the run with its own initial weights, or with different ones from a peer |
     | `trained` | ended its first pass at `time_s` |
     | `read`, `foreign` | read a file that `writer` wrote; `foreign` if with another `data.root` |
     | `mixed` | read a file to which several workers have added |

@@ -1,10 +1,11 @@
 """Makes a model that a script saves during a pass end as the joint model, not the site's own.
 
-The script's call writes its file at once, so the script can read, copy or rename it. When the round has ended, each
-file of that pass with the same bytes is written again, with the joint weights in place of the site's. Python's audit
-events show which files the script has written or renamed.
+    the script saves -> its bytes are on disk -> `matching` finds the shared tensors in them
+    the round ends   -> `mending` replaces those tensors
 
-A copy of the weights from the end of an earlier pass has no joint model any more, so its save is refused.
+Python's audit events show which files the script writes, copies or renames, in any format and thread. A file is
+examined when the pass ends, or at once if one of `SAVERS` has written it, because the weights may change in between.
+If a file that cannot be mended still exists then, it is refused: the run stops after the round, with a checkpoint.
 """
 
 import contextlib
@@ -12,62 +13,303 @@ import functools
 import io
 import os
 import pickle
-import shutil
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
+import numpy as np
+import psutil
+import safetensors.numpy
 import safetensors.torch
 import torch
-import xxhash
 
 from degan import user_code
-from degan.errors import UsageError, os_errors
-from degan.features.script import environment, rounds
-from degan.features.script.files import guard, joint, patches
+from degan.errors import UsageError
+from degan.features.script import environment, initial, rounds
+from degan.features.script.files import guard, joint, matching, mending, patches
+from degan.features.script.files.containers import File
+from degan.features.script.files.forms import Forms
 from degan.features.script.files.layout import Note, add_note, stamp_of
+from degan.features.script.files.matching import Finding, Problem
+from degan.features.script.files.mending import Content
 from degan.features.script.loop import Rounds
-from degan.features.script.tensors import Tensors, tensors_of
-from degan.features.script.weight_sample import sample_of
-from degan.utils.atomic import write_atomically
+from degan.features.script.place import error_at_line
+from degan.features.script.tensors import tensors_of
 
-BLOCK_BYTES = 2**20
-# Each takes the object and the file first; these are the keywords of the two.
-SAVERS = (
-    (torch, "save", ("obj", "f")),
-    (safetensors.torch, "save_file", ("tensors", "filename")),
-    (pickle, "dump", ("obj", "file")),
+# Each with the position and the keyword of its file.
+SAVERS: tuple[tuple[Any, str, int, str], ...] = (
+    (torch, "save", 1, "f"),
+    (torch.export, "save", 1, "f"),
+    (torch.jit._script.RecursiveScriptModule, "save", 1, "f"),
+    (safetensors.torch, "save_file", 1, "filename"),
+    (safetensors.numpy, "save_file", 1, "filename"),
+    (pickle, "dump", 1, "file"),
+    (np, "save", 0, "file"),
+    (np, "savez", 0, "file"),
+    (np, "savez_compressed", 0, "file"),
 )
+LOADERS: tuple[tuple[Any, str, int, str], ...] = (
+    (torch, "load", 0, "f"),
+    (safetensors, "safe_open", 0, "filename"),
+    (pickle, "load", 0, "file"),
+    (np, "load", 0, "file"),
+)
+MEDIA = (b"\x89PNG", b"\xff\xd8\xff", b"GIF8", b"RIFF", b"%PDF")
+SYSTEM_FOLDERS = ("/proc/", "/sys/")
+SNIFFED_BYTES = 1024
+ADVICE = "save it in degan.save_joint(lambda: ...), and make any copy there; or keep it as it is with degan.save_own"
 
 
-class _Content(NamedTuple):
-    size: int
-    digest: str
+class _Entry(NamedTuple):
+    """A file that has been examined, when it had this stamp. `is_own` after `save_own`; `frames` show the save."""
+
+    stamp: tuple[int, int] | None
+    content: Content
+    finding: Finding
+    is_own: bool
+    frames: traceback.StackSummary | None
 
 
-class _Save(NamedTuple):
-    """A call that has saved the site's weights.
+class _Thread(threading.local):
+    """`is_busy` while degan's own code uses files. `written` collects those of the running save."""
 
-    Attributes:
-        write: repeats it, for another path.
-        pairs: its tensors, with their names in the model.
-        stream: the path of the open file that it was given, if any.
-    """
-
-    write: Callable[[Path], object]
-    content: _Content
-    pairs: list[tuple[torch.Tensor, str]]
-    stream: str
+    def __init__(self) -> None:
+        self.is_busy = threading.current_thread().name.startswith("degan-")
+        self.written: list[str] | None = None
 
 
-class _Pass:
-    """The saves of the open pass, and the paths that the script has written since the first of them."""
+class _Watch:
+    """The files that the script of this process has written since the latest round."""
 
-    saves: ClassVar[list[_Save]] = []
-    paths: ClassVar[set[str]] = set()
-    is_paused = False
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self._thread = _Thread()
+        # By real path; None until the file is examined.
+        self._files: dict[str, _Entry | None] = {}
+        # For copies of files and buffers: the contents with this pass's weights, and those that need no mending.
+        self._unmended: dict[Content, Finding] = {}
+        self._settled: set[Content] = set()
+        self._forms: tuple[object, Forms] | None = None
+
+    def _loop(self) -> Rounds | None:
+        """The loop, if this is a call of the script."""
+        return None if self._thread.is_busy or os.getpid() != self._pid else rounds.current()
+
+    @contextlib.contextmanager
+    def _busy(self) -> Iterator[None]:
+        self._thread.is_busy = True
+        try:
+            with guard.paused(), torch.no_grad():
+                yield
+        finally:
+            self._thread.is_busy = False
+
+    # --- the script's calls -------------------------------------------------------------------
+
+    def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open":
+            is_written = not isinstance(arguments[0], int) and arguments[2] & (os.O_WRONLY | os.O_RDWR)
+            # A log that grows is not read again in each pass.
+            if is_written and not arguments[2] & os.O_APPEND and (loop := self._loop()) is not None:
+                self._note(loop, self._real(arguments[0]))
+        elif event in ("os.rename", "os.link") and self._loop() is not None:
+            old, new = (self._real(one, follows_link=False) for one in arguments[:2])
+            self._files.pop(new, None)
+            for path in [path for path in list(self._files) if f"{path}/".startswith(f"{old}/")]:
+                self._files[new + path.removeprefix(old)] = self._files[path]
+                if self._thread.written is not None and path in self._thread.written:
+                    self._thread.written.append(new + path.removeprefix(old))
+
+    def _real(self, path: Any, follows_link: bool = True) -> str:
+        with self._busy():
+            if follows_link:
+                return os.path.realpath(os.fsdecode(path))
+            folder, name = os.path.split(os.path.abspath(os.fsdecode(path)))
+            return os.path.join(os.path.realpath(folder), name)
+
+    def _note(self, loop: Rounds, path: str) -> None:
+        self._files[path] = None
+        if self._thread.written is not None:
+            self._thread.written.append(path)
+        self._await_round(loop)
+
+    def _await_round(self, loop: Rounds) -> None:
+        if not loop.before_round:
+            loop.before_round.append(functools.partial(self.end_pass, loop))
+
+    def saving(self, save: Callable[[], Any], targets: list[Any], is_own: bool = False) -> Any:
+        """Make a call that writes these files or buffers, and perhaps others; then examine them."""
+        if (loop := self._loop()) is None:
+            return save()
+        outer = self._thread.written
+        written = self._thread.written = [] if outer is None else outer
+        try:
+            result = save()
+            with self._busy():
+                paths = list(filter(None, map(_path_of, targets)))
+            for path in paths:
+                self._note(loop, path)
+        finally:
+            self._thread.written = outer
+
+        # In another thread the weights may be changing.
+        if is_own or (outer is None and threading.current_thread() is threading.main_thread()):
+            with self._busy():
+                for buffer in (one for one in targets if isinstance(one, io.BytesIO) and not one.closed):
+                    position = buffer.tell()
+                    self._account(loop, buffer, is_own)
+                    buffer.seek(position)
+                    self._await_round(loop)
+                for path in dict.fromkeys(written):
+                    self._examine(loop, path, is_own, is_fresh=True)
+            if outer is not None:
+                outer.clear()
+        return result
+
+    def loading(self, target: Any) -> None:
+        if not self._thread.is_busy and isinstance(name := getattr(target, "name", target), str | os.PathLike):
+            initial.note_loaded(self._real(target if isinstance(target, os.PathLike) else name))
+
+    # --- examining ----------------------------------------------------------------------------
+
+    def _examine(self, loop: Rounds, path: str, is_own: bool = False, is_fresh: bool = False) -> None:
+        """Unless `is_fresh`, a file with a known content is taken for a copy. Raises as `_refuse`."""
+        self._files.pop(path, None)
+        if not os.path.isfile(path) or path.startswith(SYSTEM_FOLDERS):
+            return
+        with contextlib.suppress(FileNotFoundError, PermissionError), open(path, "rb") as file:
+            if not is_own and not is_fresh and _is_text_or_media(file.read(SNIFFED_BYTES)):
+                return
+            stamp, (content, finding) = stamp_of(path), self._account(loop, file, is_own, is_fresh)
+            frames = traceback.extract_stack() if finding.problem and is_fresh else None
+            self._files[path] = _Entry(stamp, content, finding, is_own, frames)
+            if not loop.evidence.is_closed or finding == Finding():
+                return
+            if finding.problem is Problem.EARLIER:
+                _refuse(loop, f"{_shown(path)} {finding.problem.value}; {ADVICE}", frames)
+            else:
+                user_code.warn(f"{joint.ROUND_NOT_ENDED}: {_shown(path)}")
+
+    def _account(self, loop: Rounds, file: File, is_own: bool, is_fresh: bool = True) -> tuple[Content, Finding]:
+        content = mending.content_of(file)
+        if not is_fresh and (content in self._unmended or content in self._settled):
+            return content, self._unmended.get(content, Finding())
+
+        finding = Finding() if is_own else self._find(loop, file)
+        self._unmended.pop(content, None)
+        if finding != Finding():
+            self._unmended[content] = finding
+        elif is_own:
+            self._settled.add(content)
+        return content, finding
+
+    def _find(self, loop: Rounds, file: File) -> Finding:
+        history = loop.history
+        history.refresh()
+        has_left_pass = loop.evidence.is_closed and not loop.is_finished and not history.is_joint()
+        if loop.is_open or has_left_pass:
+            finding = matching.examine(file, history, self._live(loop), joint.swapped_averages(loop))
+            # At the top of a pass the model is still the joint one.
+            if finding == Finding() or has_left_pass or loop.has_changed():
+                return finding
+        return matching.examine(file, history, None)
+
+    def _live(self, loop: Rounds) -> Forms:
+        """The samples are kept while the weights stay, because a script may write a file for each of its images."""
+        tensors = {name: one for name, one in tensors_of(loop.networks).items() if name in loop.shared}
+        versions = [(id(one), 0 if one.is_inference() else one._version) for one in tensors.values()]
+        state = loop.index, loop.fraction, versions, [loop.history.live(name).tolist() for name in loop.history.names]
+        if self._forms is None or self._forms[0] != state:
+            self._forms = state, Forms(tensors)
+        return self._forms[1]
+
+    def examine_all(self, loop: Rounds) -> None:
+        with self._busy():
+            for path, entry in list(self._files.items()):
+                if entry is None or (not entry.is_own and stamp_of(path) != entry.stamp):
+                    self._examine(loop, path)
+
+    # --- the round ----------------------------------------------------------------------------
+
+    def end_pass(self, loop: Rounds) -> None:
+        self.examine_all(loop)
+        files, self._files, self._unmended, self._forms = self._files, {}, {}, None
+        found = {path: entry for path, entry in files.items() if entry is not None and entry.finding != Finding()}
+        due = {}
+        with self._busy():
+            # What the script writes to an open file after a mend would be lost.
+            open_files = psutil.Process().open_files() if found else []
+            being_written = {one.path for one in open_files if getattr(one, "mode", "r") != "r"}
+            for path, entry in found.items():
+                if problem := entry.finding.problem or (Problem.OPEN if path in being_written else None):
+                    _refuse(loop, f"{_shown(path)} {problem.value}; {ADVICE}", entry.frames)
+                else:
+                    due[path] = entry
+        if due:
+            # Before the calls of `save_joint`, which may copy these files.
+            loop.after_round.insert(0, functools.partial(self._mend, loop, due))
+
+    def _mend(self, loop: Rounds, due: dict[str, _Entry], is_shared: bool) -> None:
+        tensors = tensors_of(loop.networks)
+        with self._busy():
+            for path, entry in due.items():
+                if not is_shared:
+                    user_code.warn(f"{joint.ROUND_NOT_ENDED}: {_shown(path)}")
+                    continue
+                try:
+                    self._settled.add(mending.mend(path, entry.content, entry.finding.regions, tensors))
+                except FileNotFoundError:
+                    continue
+                except OSError as error:
+                    fix = "give each worker its own path" if isinstance(error, mending.ChangedError) else "free space"
+                    why = error.strerror or error
+                    _refuse(loop, f"{_shown(path)} keeps this site's weights: {why}; {fix}, or use degan.save_joint")
+                    continue
+                if loop.site is not None:
+                    note = Note("joint", _place(path), round=loop.index, path=path, stamp=stamp_of(path))
+                    add_note(loop.site.home, note)
+
+
+def _refuse(loop: Rounds, why: str, frames: traceback.StackSummary | None = None) -> None:
+    """Raises UsageError: the loop is over."""
+    if loop.site is not None and not loop.site.is_strict:
+        user_code.warn(why)
+        return
+    loop.refuse(error_at_line(frames or traceback.StackSummary(), why))
+    if loop.evidence.is_closed:
+        raise UsageError(why)
+
+
+def _path_of(file: Any) -> str:
+    """The real path of a file, which is flushed if it is open; "" if it has none."""
+    if isinstance(file, str | os.PathLike):
+        return os.path.realpath(os.fsdecode(file))
+    try:
+        file.flush()
+        name = getattr(file, "name", None)
+        return os.path.realpath(name if isinstance(name, str | os.PathLike) else f"/dev/fd/{file.fileno()}")
+    except AttributeError, OSError, ValueError:
+        return ""
+
+
+def _is_text_or_media(head: bytes) -> bool:
+    """Logs and samples are not searched, because a script may write them in every step."""
+    return head.startswith(MEDIA) or (b"\0" not in head and "\ufffd" not in head.decode(errors="replace")[:-1])
+
+
+def _place(path: str) -> str:
+    files = guard.current()
+    return path if files is None else files.view.own.place(path)
+
+
+def _shown(path: str) -> str:
+    return _place(path).removeprefix(os.path.join(os.getcwd(), ""))
+
+
+class _Process:
+    watch: _Watch | None = None
 
 
 def save_own(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
@@ -77,193 +319,40 @@ def save_own(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         save: any function, such as `torch.save`.
         args, kwargs: its arguments.
     """
-    with _paused():
+    if _Process.watch is None:
         save(*args, **kwargs)
-
-
-@contextlib.contextmanager
-def _paused() -> Iterator[None]:
-    was_paused, _Pass.is_paused = _Pass.is_paused, True
-    try:
-        yield
-    finally:
-        _Pass.is_paused = was_paused
+        return
+    streams = [one for one in (*args, *kwargs.values()) if isinstance(one, io.IOBase)]
+    _Process.watch.saving(lambda: save(*args, **kwargs), streams, is_own=True)
 
 
 def install() -> None:
     """Watch the saves of this process, if its worker has peers. Call it before the guard, to see the real paths."""
     if os.environ.get(environment.WORKERS, "1") == "1":
         return
-    for owner, name, keywords in SAVERS:
-        patches.wrap(owner, name, functools.partial(_watched, os.getpid(), keywords))
-    sys.addaudithook(_note_path)
+    watch = _Process.watch = _Watch()
 
+    def saving(index: int, keyword: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        target = args[index] if len(args) > index else kwargs.get(keyword)
+        # NumPy opens its files itself, perhaps under a longer name.
+        is_opened = index == 0 and isinstance(target, str | os.PathLike)
+        return watch.saving(lambda: original(*args, **kwargs), [] if is_opened else [target])
 
-def _note_path(event: str, arguments: tuple[Any, ...]) -> None:
-    if not _Pass.saves:
-        return
-    if event == "open" and not isinstance(arguments[0], int) and arguments[2] & (os.O_WRONLY | os.O_RDWR):
-        _Pass.paths.add(_absolute(arguments[0]))
-    elif event in ("os.rename", "os.link"):
-        old, new = map(_absolute, arguments[:2])
-        inside = [path for path in list(_Pass.paths) if path.startswith(f"{old}/")]
-        _Pass.paths.update([new, *(new + path.removeprefix(old) for path in inside)])
-
-
-def _absolute(path: Any) -> str:
-    return os.path.abspath(os.fsdecode(path))
-
-
-def _watched(pid: int, keywords: tuple[str, str], original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    loop = rounds.current()
-    is_script = os.getpid() == pid and threading.current_thread() is threading.main_thread()
-    given = dict(zip(keywords, args, strict=False)) | kwargs
-    if loop is None or not is_script or _Pass.is_paused or not given.keys() >= set(keywords):
+    def loading(index: int, keyword: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        watch.loading(args[index] if len(args) > index else kwargs.get(keyword))
         return original(*args, **kwargs)
 
-    saved, file = (given.pop(name) for name in keywords)
-    tensors = list(joint.tensors_in(saved))
-    _check_not_stale(loop, [one for _, one in tensors])
-    pairs = _pair(tensors, tensors_of(loop.networks), loop.shared) if tensors and loop.is_open else []
-    is_path = isinstance(file, str | os.PathLike)
-    is_at_start = is_path or (bool(pairs) and _offset(file) == 0)
-    with _paused():
-        result = original(*args, **kwargs)
-
-    if pairs and loop.has_changed():
-
-        def write(path: Path) -> None:
-            with contextlib.nullcontext(path) if is_path else path.open("wb") as target:
-                original(saved, target, *args[2:], **given)
-
-        with guard.paused():
-            _remember(loop, joint.keeping_averages(loop, write), file, is_at_start, pairs)
-    elif tensors and not loop.is_open and loop.evidence.is_closed and not loop.is_finished:
-        user_code.warn(joint.ROUND_NOT_ENDED)
-    return result
+    for functions, wrapper in ((SAVERS, saving), (LOADERS, loading)):
+        for owner, name, index, keyword in functions:
+            patches.wrap(owner, name, functools.partial(wrapper, index, keyword))
+    vars(safetensors.torch)["safe_open"] = safetensors.safe_open
+    sys.addaudithook(watch.audit)
 
 
-def _offset(file: Any) -> int | None:
-    try:
-        return int(file.tell())
-    except AttributeError, OSError:
+def conclude() -> UsageError | None:
+    """When the script has ended: examine what it has written since its last pass; returns the refusal, if any."""
+    if _Process.watch is None or (loop := rounds.current()) is None:
         return None
-
-
-def _check_not_stale(loop: Rounds, tensors: list[torch.Tensor]) -> None:
-    """Raises UsageError: one of them is a copy of the site's own weights from the end of an earlier pass."""
-    for tensor in tensors:
-        if (number := loop.own_weights.pass_of(tensor)) is None:
-            continue
-        why = (
-            f"the script saves a copy of this site's own weights from pass {number}, not a joint model; make the copy "
-            "in degan.save_joint(lambda: ...), or save it through degan.save_own"
-        )
-        if loop.site is None or loop.site.is_strict:
-            raise UsageError(why)
-        user_code.warn(why)
-
-
-def _pair(saved: list[tuple[str, torch.Tensor]], tensors: Tensors, shared: set[str]) -> list[tuple[torch.Tensor, str]]:
-    """Each saved tensor that is a shared one or a copy of it, with that one's name."""
-    by_memory = {(joint.memory_of(one), one.shape): name for name, one in tensors.items()}
-    sample_by_name = functools.cache(lambda name: sample_of(tensors[name]))
-    pairs = []
-    for key, one in saved:
-        if (name := by_memory.get((joint.memory_of(one), one.shape))) is not None:
-            pairs.append((one, name))
-            continue
-        if one.layout != torch.strided or one.is_meta or one.is_quantized:
-            continue
-        sample = sample_of(one)
-        names = [name for name in sorted(shared) if tensors[name].shape == one.shape]
-        names = [name for name in names if torch.equal(sample_by_name(name).to(one.dtype), sample)]
-        names = [name for name in names if torch.equal(tensors[name].detach().to(one.device).to(one.dtype), one)]
-        named = [name for name in names if name.endswith(f".{key}") or key.endswith(name.partition(".")[2])]
-        # A constant, such as an optimiser's zeros, may equal a weight by chance.
-        if named or (names and one.is_floating_point() and len(sample.unique()) > 1):
-            pairs.append((one, (named or names)[0]))
-    return [(one, name) for one, name in pairs if name in shared]
-
-
-def _remember(
-    loop: Rounds, write: Callable[[Path], object], file: Any, is_at_start: bool, pairs: list[tuple[torch.Tensor, str]]
-) -> None:
-    """Raises UsageError: the file has more than this save, or is not a plain one."""
-    path, is_stream = _path_of(file), not isinstance(file, str | os.PathLike)
-    if isinstance(file, io.BytesIO):
-        with file.getbuffer() as data:
-            content = _Content(len(data), xxhash.xxh3_128_hexdigest(data))
-    elif os.path.isfile(path):
-        content = _content_of(path)
-        _Pass.paths.add(path)
-    else:
-        return
-    if is_stream and (not is_at_start or _offset(file) != content.size):
-        raise _not_replaceable(path)
-
-    if not _Pass.saves:
-        loop.after_round.append(functools.partial(_write_again, loop))
-    _Pass.saves.append(_Save(write, content, pairs, path if is_stream else ""))
-
-
-def _not_replaceable(path: str) -> UsageError:
-    return UsageError(
-        f"{os.path.basename(path) or 'the buffer'} is compressed or has more than the model, so degan cannot put the "
-        "joint model into it; write it in degan.save_joint(lambda: ...), or through degan.save_own"
-    )
-
-
-def _path_of(file: Any) -> str:
-    """The path of a file, which is flushed if it is open; "" if it has none."""
-    if isinstance(file, str | os.PathLike):
-        return _absolute(file)
-    try:
-        file.flush()
-        name = getattr(file, "name", None)
-        return _absolute(name) if isinstance(name, str | os.PathLike) else os.readlink(f"/dev/fd/{file.fileno()}")
-    except AttributeError, OSError:
-        return ""
-
-
-def _content_of(path: str, size: int | None = None) -> _Content:
-    """Of a whole file, or of its first bytes."""
-    size = os.path.getsize(path) if size is None else size
-    digest = xxhash.xxh3_128()
-    with open(path, "rb") as file:
-        for start in range(0, size, BLOCK_BYTES):
-            digest.update(file.read(min(BLOCK_BYTES, size - start)))
-    return _Content(size, digest.hexdigest())
-
-
-def _write_again(loop: Rounds, is_shared: bool) -> None:
-    """When the round has ended. Raises UsageError: a file cannot be written."""
-    saves, paths = {one.content: one for one in _Pass.saves}, sorted(_Pass.paths)
-    _Pass.saves.clear()
-    _Pass.paths.clear()
-    sizes, tensors = {content.size for content in saves}, tensors_of(loop.networks)
-    with guard.paused(), _paused():
-        for one in saves.values():
-            has_grown = os.path.isfile(one.stream) and os.path.getsize(one.stream) > one.content.size
-            if is_shared and has_grown and _content_of(one.stream, one.content.size) == one.content:
-                raise _not_replaceable(one.stream)
-        files = {os.path.realpath(path) for path in paths if os.path.isfile(path) and os.path.getsize(path) in sizes}
-        # A script may take the newest file for its latest checkpoint.
-        for path in sorted(files, key=os.path.getmtime):
-            save = saves.get(_content_of(path))
-            if save is not None and not is_shared:
-                user_code.warn(joint.ROUND_NOT_ENDED)
-            elif save is not None:
-                with joint.holding([(one, tensors[name]) for one, name in save.pairs]):
-                    _replace(Path(path), save.write)
-                if loop.site is not None:
-                    add_note(loop.site.home, Note("joint", path, round=loop.index, path=path, stamp=stamp_of(path)))
-
-
-def _replace(path: Path, write: Callable[[Path], object]) -> None:
-    def write_with_mode(temporary: Path) -> None:
-        write(temporary)
-        shutil.copymode(path, temporary)
-
-    with os_errors(f"cannot write the joint model to {path}", "it has this site's own weights; free some space"):
-        write_atomically(path, write_with_mode)
+    with contextlib.suppress(UsageError):
+        _Process.watch.examine_all(loop)
+    return loop.refusal

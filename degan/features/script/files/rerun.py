@@ -77,6 +77,12 @@ class RerunView(FileView):
     def _use_folder(self, place: str) -> bool:
         return False
 
+    def folder_time_ns(self, place: str) -> int | None:
+        return None
+
+    def leave_folder(self, place: str) -> bool:
+        return False
+
     def remove_folder(self, place: str) -> None:
         with contextlib.suppress(OSError):
             os.rmdir(place if self.is_exempt(place) else self.own.path(place))

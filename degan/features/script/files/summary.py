@@ -7,7 +7,7 @@ import itertools
 import os
 import shutil
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -60,14 +60,25 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
         lines = [f"w{worker}'s final model is in {_shown(newest)}{frozen}; {others} may have another"]
     if _round_of(newest) < settings.run.steps:
         lines[0] += f"; it is not the result, because the run has {settings.run.steps} rounds"
-    saved = [(one.round, home, one.path) for home in homes for one in _joint_files(home)]
-    if saved:
-        number, home, _ = max(saved, key=lambda one: one[0])
-        paths = dict.fromkeys(path for *which, path in saved if which == [number, home])
-        lines.append(f"the script has saved {name_of(number, home.name)} to {_listed(paths)}")
+    if saved := [(home, one) for home in homes for one in _joint_files(home)]:
+        lines.append(_of_saves(saved, name_of))
+    if any(notes(home, "took") for home in homes):
+        kept = [home.name for home in _homes(run, settings, None) if notes(home, "kept")]
+        whose = kept[0] if kept else "the worker with the lowest number"
+        lines.append(f"the workers' scripts built different initial weights; the run began with those of {whose}")
     if versions := [home / name for home in homes for name in (FILES, ELSEWHERE) if any((home / name).glob("*"))]:
         lines.append(f"where workers wrote the same file, the later ones' versions are in {_listed(versions)}")
     return lines
+
+
+def _of_saves(saved: list[tuple[Path, Note]], name_of: Callable[[int, str], str]) -> str:
+    """Name the newest files by the script's paths. Where a worker has its own version, another has the file itself."""
+    home, newest = max(saved, key=lambda one: (one[1].round, one[1].path == one[1].place))
+    name = name_of(newest.round, home.name)
+    in_place = {one.place for other, one in saved if one.path == one.place and name_of(one.round, other.name) == name}
+    files = [one for other, one in saved if (other, one.round) == (home, newest.round)]
+    paths = dict.fromkeys(one.place if one.place in in_place else one.path for one in files)
+    return f"the script has saved {name} to {_listed(paths)}"
 
 
 def _round_of(model: Path) -> int:

@@ -9,7 +9,7 @@ worker then gets its own version, and uses that from then on. Appending to a fil
 | in this run, since its loop began | by its name, but in no listing |
 | anything else, and an empty file, which is a lock or a signal | as it is |
 
-It also finds any folder that it has made or written in.
+It also finds any folder that it has made or written in, with the time at which it last did so.
 """
 
 import collections
@@ -291,6 +291,10 @@ class FileView:
         """Whether a folder, as `walk` gives it, may be changed as it is."""
         return self.is_plain(entries[-1].place) and all(self._may_destroy(entry.place) for entry in entries)
 
+    def has_writer(self, place: str) -> bool:
+        """Whether the script finds a file that a known worker has written."""
+        return self.path(place) != place or self.writers.of(place) is not None
+
     def _may_remove(self, place: str, takes_signal: bool) -> bool:
         path = self.path(place)
         return path == self.own.path(place) or self.is_exempt(place) or self._may_destroy(place, takes_signal)
@@ -344,6 +348,17 @@ class FileView:
         elif self.writers.of(place) is not None and os.path.isdir(place):
             self.writers.mark_used(place, True)
         return claim is not None
+
+    def folder_time_ns(self, place: str) -> int | None:
+        """The time that a folder would have without the other workers, if they have used it too."""
+        claim = self.writers.of(place)
+        return self.writers.used_at_ns(place) if claim is not None and claim.is_mixed else None
+
+    def leave_folder(self, place: str) -> bool:
+        """Before a folder is removed: returns whether another worker needs its files of unknown writers."""
+        with self.writers.locked():
+            self.writers.mark_used(place, False)
+            return self.writers.is_used_by_others(place)
 
     def remove_folder(self, place: str) -> None:
         """Remove a folder if it is empty. One that another worker uses is left until the run ends."""

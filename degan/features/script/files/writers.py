@@ -178,6 +178,22 @@ class Writers:
         """Whether this worker has made the folder or written in it, and has not removed it since."""
         return self._use_record(folder).exists()
 
+    def used_at_ns(self, folder: str) -> int | None:
+        """When this worker last made the folder or wrote in it; None unless it uses the folder."""
+        try:
+            return self._use_record(folder).stat().st_mtime_ns
+        except OSError:
+            return None
+
+    def is_used_by_others(self, folder: str) -> bool:
+        """Whether another worker of this run uses the folder."""
+        with contextlib.suppress(OSError, ValueError, TypeError):
+            for record in self.folder.glob(f"{_digest(folder)}.w*"):
+                writer = _read_writer(self._prefix + record.suffix[1:])
+                if writer.run == self.own.run and writer.worker != self.worker:
+                    return True
+        return False
+
     def has_claims(self, folder: str) -> bool:
         return os.path.exists(f"{self._prefix}{_digest(folder)}.used")
 

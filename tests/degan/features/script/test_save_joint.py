@@ -155,7 +155,7 @@ def test_a_save_that_cannot_become_the_joint_model_is_refused(tmp_path, redis_ur
     after = "torch.save(best, f'{HERE}/best{W}')"
     with contextlib.closing(Sites(tmp_path, redis_url, 2, inside=lines, after=after)) as run:
         assert run.train() == [2, 2]
-    assert all("save_joint" in one.text.splitlines()[-1] for one in run.started) and not list(tmp_path.glob("best*"))
+    assert all("save_joint" in one.text.splitlines()[-1] for one in run.started)
 
 
 @pytest.fixture

@@ -400,6 +400,29 @@ def test_a_worker_lists_only_its_own_checkpoints_and_keeps_its_newest(project, s
 
 
 @pytest.mark.slow
+def test_the_other_workers_change_neither_the_age_of_a_folder_nor_what_native_code_wrote(project):
+    def save(worker: int, step: int) -> None:
+        now(project.folder)
+        native = f"subprocess.run('echo a > step{step}/native', shell=True)"
+        project.work(
+            worker,
+            f"{IN_LOOP}\nos.makedirs('step{step}', exist_ok=True)\n{native}\ntorch.save(W, 'step{step}/w{worker}')",
+        )
+
+    rotate = """
+        old, new = sorted(glob.glob("step*"), key=os.path.getmtime)
+        assert (old, new) == ("step0", "step1") and Path(old).stat().st_ctime_ns < os.lstat(new).st_ctime_ns
+        assert Path(old, "native").exists()
+        shutil.rmtree(old)
+    """
+    for worker, step in ((0, 0), (0, 1), (1, 0), (1, 1)):
+        save(worker, step)
+    project.train(rotate)
+    assert not list(project.folder.glob("step0/*"))
+    assert sorted(os.listdir(project.folder / "step1")) == ["native", "w0", "w1"]
+
+
+@pytest.mark.slow
 def test_a_rename_to_the_same_name_keeps_the_other_workers_file(project):
     project.train("Path('best').write_text(str(W)); os.replace('best', './best')")
     project.train("assert Path('best').read_text() == str(W)")
