@@ -3,6 +3,7 @@
 from tests.mutants.mutant import Mutant
 
 FILES = "tests/degan/features/script/test_worker_files.py::"
+MENDING = "tests/degan/features/script/test_mending.py::"
 RELOADS = FILES + "test_each_worker_reloads_its_own_checkpoints_and_none_is_lost"
 
 MUTANTS = (
@@ -47,5 +48,19 @@ MUTANTS = (
         "if loop is None or not has_peers:",
         "if True:",
         "tests/degan/features/script/test_save_joint.py::test_each_round_is_saved_and_the_training_is_unchanged",
+    ),
+    Mutant(
+        "a mended archive keeps its old checksums",
+        "degan/features/script/files/mending.py",
+        "    containers.renew_checksums(file, (one.start for one in regions))\n",
+        "",
+        MENDING + "test_a_mended_file_is_what_the_script_would_save_from_the_joint_weights",
+    ),
+    Mutant(
+        "a target network's untrained tensors become the joint ones",
+        "degan/features/script/files/matching.py",
+        "self._without_coincidences(self._match_records())",
+        "self._match_records()",
+        MENDING + "test_a_target_network_and_an_optimiser_beside_the_model_are_unchanged",
     ),
 )

@@ -30,14 +30,14 @@ MUTANTS = (
     Mutant(
         "a break in the last round loses the final model",
         "degan/features/script/loop.py",
-        "self.index == self._total - 1 and not is_raising(line)",
+        "not is_raising(line) and (self.index == self._total - 1 or self._has_saved())",
         "False",
         SCRIPT + "test_iterations.py::test_a_break_finishes_only_the_last_round",
     ),
     Mutant(
         "an exception in the last round finishes it",
         "degan/features/script/loop.py",
-        " and not is_raising(line)",
+        "not is_raising(line) and ",
         "",
         SCRIPT + "test_iterations.py::test_an_exception_in_the_last_round_does_not_finish_it",
     ),

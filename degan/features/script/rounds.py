@@ -316,7 +316,7 @@ class WorkerRounds(Rounds):
         if not self.is_open:
             return False
         self._call_before_round()
-        return any(self._ranks.sum(len(self.after_round), self.refusal is not None))
+        return any(self._ranks.sum(bool(self.after_round or self.refusal)))
 
     def _stop_for_refusal(self) -> None:
         for rank in range(1, self._ranks.count):

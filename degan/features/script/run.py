@@ -50,20 +50,20 @@ def run(first: Incarnation, command: Sequence[str], startup_lock: StartupLock, i
         with _announcing_failure(script_site):
             return _run(script_site, first, command, startup_lock)
     except UsageError:
-        _mark_refusal(script_site)
+        _mark_refusal(script_site, is_resumed=first.resume is not None)
         raise
     finally:
         with guard.paused():
             _conclude(script_site)
 
 
-def _mark_refusal(script_site: ScriptSite) -> None:
+def _mark_refusal(script_site: ScriptSite, is_resumed: bool) -> None:
     """Say what the corrected command can do with the run. After other errors in a trained run, the user decides."""
     loop = rounds.current()
     with guard.paused():
         if loop is not None and loop.refusal is not None:
             refused.mark(script_site.home, can_continue=not loop.is_finished)
-        elif script_site.must_start_again:
+        elif script_site.must_start_again or not (is_resumed or script_site.step):
             refused.mark(script_site.home, can_continue=False)
         elif not refused.has_trained(script_site.home.parent):
             refused.mark(script_site.home, can_continue=True)

@@ -116,7 +116,7 @@ class WeightHistory:
         """Of values from a file, in the file's type."""
         own, joint = (rows[name].on_host().to(window.dtype) for rows in (self._own, self._joint))
         return Origin(
-            is_joint=bool(torch.isclose(joint, window, rtol=ROUNDING, atol=0).all(1).any()),
+            is_joint=bool(torch.isclose(joint, window, rtol=ROUNDING, atol=ROUNDING / 100).all(1).any()),
             is_own=bool((own == window).all(1).any()),
             is_live=torch.equal(self.live(name).to(window.dtype), window),
         )

@@ -24,6 +24,7 @@ import psutil
 import safetensors.numpy
 import safetensors.torch
 import torch
+from torch._guards import detect_fake_mode
 
 from degan import user_code
 from degan.errors import UsageError
@@ -115,12 +116,17 @@ class _Watch:
             if is_written and not arguments[2] & os.O_APPEND and (loop := self._loop()) is not None:
                 self._note(loop, self._real(arguments[0]))
         elif event in ("os.rename", "os.link") and self._loop() is not None:
-            old, new = (self._real(one, follows_link=False) for one in arguments[:2])
+            self._follow(*(self._real(one, follows_link=False) for one in arguments[:2]))
+
+    def _follow(self, old: str, new: str) -> None:
+        """A file or a folder is about to get a new name."""
+        paths = [old] if old in self._files else [one for one in list(self._files) if one.startswith(f"{old}/")]
+        if not paths:
             self._files.pop(new, None)
-            for path in [path for path in list(self._files) if f"{path}/".startswith(f"{old}/")]:
-                self._files[new + path.removeprefix(old)] = self._files[path]
-                if self._thread.written is not None and path in self._thread.written:
-                    self._thread.written.append(new + path.removeprefix(old))
+        for path in paths:
+            self._files[new + path.removeprefix(old)] = self._files[path]
+            if self._thread.written is not None and path in self._thread.written:
+                self._thread.written.append(new + path.removeprefix(old))
 
     def _real(self, path: Any, follows_link: bool = True) -> str:
         with self._busy():
@@ -154,8 +160,9 @@ class _Watch:
         finally:
             self._thread.written = outer
 
-        # In another thread the weights may be changing.
-        if is_own or (outer is None and threading.current_thread() is threading.main_thread()):
+        # In another thread the weights may be changing, and a compiler that writes its cache has fake tensors.
+        is_tracing = torch.compiler.is_compiling() or detect_fake_mode() is not None
+        if is_own or (outer is None and threading.current_thread() is threading.main_thread() and not is_tracing):
             with self._busy():
                 for buffer in (one for one in targets if isinstance(one, io.BytesIO) and not one.closed):
                     position = buffer.tell()
@@ -169,7 +176,10 @@ class _Watch:
         return result
 
     def loading(self, target: Any) -> None:
-        if not self._thread.is_busy and isinstance(name := getattr(target, "name", target), str | os.PathLike):
+        """Note a file that the script loads before its loop begins."""
+        if self._thread.is_busy or ((loop := rounds.current()) is not None and loop.history.names):
+            return
+        if isinstance(name := getattr(target, "name", target), str | os.PathLike):
             initial.note_loaded(self._real(target if isinstance(target, os.PathLike) else name))
 
     # --- examining ----------------------------------------------------------------------------

@@ -30,7 +30,7 @@ if epoch == {stop} and W == 0 and not os.path.exists(HERE + "/stopped"):
 
 
 @pytest.mark.costly(in_ci=1)
-@pytest.mark.parametrize(("seed", "form"), enumerate(FORMS))
+@pytest.mark.parametrize(("seed", "form"), list(enumerate(FORMS)))
 def test_each_drawn_save_is_what_the_script_would_save_from_the_joint_weights(sites, seed, form):
     rng = random.Random(seed)
     lines = {
@@ -82,7 +82,7 @@ def test_an_honest_script_is_not_refused_and_a_break_ends_the_round_of_its_saves
 def test_an_onnx_file_is_refused(sites):
     inside = "torch.onnx.export(model.eval(), (x[:2],), f'{HERE}/{W}.onnx'); model.train()"
     run = sites(2, arguments="rounds=1", inside=inside)
-    assert run.train() == [2, 2] and all("save_joint" in one.text.splitlines()[-1] for one in run.started)
+    assert run.train() == [2, 2] and all(".onnx has this site" in one.text for one in run.started)
 
 
 @pytest.mark.costly
@@ -134,7 +134,7 @@ def test_the_corrected_command_starts_again_after_a_refusal_of_labels_or_of_load
     torch.save(torch.nn.Linear(8, 4).state_dict(), "earlier.pt")
     load, roots = "model.load_state_dict(torch.load('earlier.pt'))", ("--set", "data.root=[a,b]")
 
-    code, log = _launch(labels="[W, 2]")
+    code, log = _launch(labels="5")
     assert code == 2 and "labels" in log
     code, log = _launch(before=f"if W: {load}")
     assert code == 2 and "has loaded weights from earlier.pt" in log
