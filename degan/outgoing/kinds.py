@@ -74,6 +74,13 @@ def _may_send_requests(settings: Experiment) -> bool:
     return settings.mode.traits.keeps_discriminators or (_has_leader(settings) and is_custom(settings))
 
 
+def _may_pass_initial_model(settings: Experiment) -> bool:
+    """A study's sites get it from the organiser. Workers that meet only at the end would get it too late."""
+    is_study = bool(settings.seats) or settings.security.study is not None
+    meets_first = has_peers(settings) and not isinstance(settings.mode, AtTheEnd) and not settings.run.evaluate_only
+    return bool(settings.init_from) and settings.max_workers > 1 and meets_first and not is_study
+
+
 def _may_swap(settings: Experiment) -> bool:
     mode = settings.mode
     if isinstance(mode, MultiDiscriminator):
@@ -339,6 +346,14 @@ KINDS = (
         _may_serve_joiners,
         WithNoise.DERIVED,
         details=_describe_joiner_state,
+    ),
+    MessageKind(
+        ("initial_model",),
+        "the model of `init_from` and its list of samples, for a worker that lacks them; if the sites have their own "
+        "data, without that list and the `keep_local` tensors",
+        "a warm start; not in a study",
+        _may_pass_initial_model,
+        details=lambda settings, terms: ["the model of init_from, for a worker that lacks it"],
     ),
     MessageKind(
         ("replica",),

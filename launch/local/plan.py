@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 import degan.settings
 from degan.errors import UsageError, os_errors
-from degan.features.script import launching
+from degan.features.script import launching, refused
 from degan.settings import Experiment, code_option, extending, newcomers, script
 from degan.settings.extending import EVALUATION_SIZE, FLIP, LIMITS
 from degan.settings.forks import may_fork_change, why_no_fork
@@ -238,7 +238,13 @@ def make(
     folder = run_folder(out, experiment.name)
     extending.check_option(experiment, minutes, resume)
     lock.check_free(folder)
-    check_folder(folder, experiment, resume, minutes)
+    if experiment.is_script and not resume and refused.continues(folder):
+        resume = True
+        experiment = script.with_local_timeout(load_experiment(file, workers, overrides, code, resume, str(folder)))
+    if experiment.is_script and not resume and refused.starts_again(folder):
+        check_none_running(folder)
+    else:
+        check_folder(folder, experiment, resume, minutes)
     if experiment.is_script and per_process is not None:
         raise UsageError("--per-process: each worker of a script needs a process of its own; leave it out")
     program = servers.find(bus)

@@ -11,6 +11,7 @@ from typing import IO, Any
 
 import degan.settings
 from degan.errors import UsageError, os_errors
+from degan.features.script import refused
 from degan.features.script.files import summary
 from degan.reports.headline import headline
 from degan.settings import Experiment, exchange_wording, fitting, relative_paths
@@ -72,6 +73,8 @@ def run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
         UsageError: the run could not start, or another launcher has locked its folder. The folder is unchanged.
     """
     with lock.held(plan.out, log.warn):
+        if plan.experiment.is_script and not plan.resume and refused.starts_again(plan.out):
+            log.log(f"the run starts again; the refused one is now in {refused.set_aside(plan.out)}")
         # Another run may have ended there since the plan was made.
         check_folder(plan.out, plan.experiment, plan.resume, plan.minutes)
         if plan.resume:

@@ -61,8 +61,8 @@ MUTANTS = (
     Mutant(
         "a resume forgets the augmentation's probability",
         "degan/training/gan_pair.py",
-        "and AUGMENT_PROBABILITY in moments:",
-        "and not moments:",
+        "component.load(moments)",
+        "component.load({})",
         BY_STEP + "test_a_restored_worker_continues_bitwise",
     ),
     Mutant(

@@ -46,8 +46,8 @@ MUTANTS = (
     Mutant(
         "a custom loss's step begins again at a resume",
         ADVERSARIAL,
-        "fades_after or self.settings.loss == OWN",
-        "fades_after",
+        "frechet or self.settings.loss == OWN",
+        "frechet",
         f"{CONTRACT}a_loss_with_state_and_a_lazy_term_resumes_bitwise",
     ),
     Mutant(

@@ -16,10 +16,10 @@ from degan.data import contents
 from degan.data.dataset_summary import UNLABELLED, DatasetSummary
 from degan.errors import UsageError
 from degan.features.script import gpus, site, twins
-from degan.features.script.gossip_averages import GossipAverages
+from degan.features.script.blind_comparison import BlindComparison
 from degan.features.script.idle import FIRST_UPDATES
 from degan.features.script.learner import ScriptLearner
-from degan.features.script.outgoing import compares_checksums
+from degan.features.script.outgoing import sends_buffer_digests
 from degan.features.script.tensors import is_copy
 from degan.metrics.metric import Metric
 from degan.outgoing.fields import UPDATES
@@ -33,6 +33,7 @@ from degan.storage.runs.folder import FORKED_KEY
 from degan.training.device import name_of
 from degan.training.names import CLASSIFIER
 from peers.bus.interface import Bus
+from peers.untrained import UntrainedCopies
 
 KEEP_PREFIX, EXACT_PREFIX, MODE_PREFIX = "keep.", "exact.", "mode."
 # The tensors that only this worker has.
@@ -82,9 +83,12 @@ class ScriptWorkload(Workload):
             contents=contents.of_folder(Path(root).expanduser()) if root else None,
         )
         self._has_begun = self._has_compared = False
-        self._gossip_averages = None
+        self._blind_comparison = None
+        if script.constants and outgoing.sends("initial") and not sends_buffer_digests(settings):
+            self._blind_comparison = BlindComparison()
+        self._untrained_copies = None
         if settings.mode.traits.gossips and self.learner.averages and outgoing.sends(UPDATES):
-            self._gossip_averages = GossipAverages(self.learner)
+            self._untrained_copies = UntrainedCopies()
 
     @property
     def samples(self) -> int:
@@ -220,22 +224,26 @@ class ScriptWorkload(Workload):
 
     def end_step(self, step: int, bus: Bus) -> None:
         self.script.exchanged_step = step
-        if self._gossip_averages is not None:
-            self._gossip_averages.end_step(step, bus)
+        if self._untrained_copies is not None:
+            # The script's tensors still have the result of its pass.
+            self._untrained_copies.announce(bus, self.learner.untrained_averages(), step)
+            self.learner.keep_own_averages(self._untrained_copies.kept(bus))
+        if self._blind_comparison is not None:
+            constants = self.script.constants
+            digests = self._blind_comparison.end_step(bus, constants.digests, step == self.settings.run.steps)
+            if difference := constants.difference(digests):
+                self._blind_comparison = None
+                self.script.reject(difference)
         checksums = self.script.first_updates
         is_complete = len(checksums) == FIRST_UPDATES or (bool(checksums) and step == self.settings.run.steps)
-        if (
-            is_complete
-            and not self._has_compared
-            and self.outgoing.sends(UPDATES)
-            and compares_checksums(self.settings)
-        ):
+        if is_complete and not self._has_compared and self.outgoing.sends(UPDATES):
             self._has_compared = True
             self._compare_with_peers(bus, list(checksums))
 
     def _compare_with_peers(self, bus: Bus, checksums: list[int]) -> None:
         constants = self.script.constants
-        posts = twins.exchange_posts(bus, "first", {"checksums": checksums, "constants": constants.digests})
+        digests = constants.digests if sends_buffer_digests(self.settings) else []
+        posts = twins.exchange_posts(bus, {"checksums": checksums, "constants": digests})
         if workers := sorted(peer for peer, post in posts.items() if post.get("checksums") == checksums):
             self.script.reject(twins.describe_twins([self.worker, *workers]), is_certain=self.script.has_gradients)
         if difference := constants.difference({peer: post.get("constants") for peer, post in posts.items()}):

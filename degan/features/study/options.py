@@ -58,7 +58,7 @@ def join(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--page", metavar="FILE.md", help="also write what this study sends and hides, for its approver"
     )
-    parser.add_argument("--init-from", metavar="FILE", help="the study's initial weights, if any")
+    parser.add_argument("--init-from", metavar="FILE", help="the study's initial weights, if any; `relay` fetches them")
     parser.add_argument(
         "--approve",
         dest="approvals",
