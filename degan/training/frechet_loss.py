@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 # The network sees images at twice their side, within these limits.
 MIN_INPUT_SIDE, MAX_INPUT_SIDE = 64, 224
 # The side of a crop, as a share of the image's.
-MIN_CROP, MAX_CROP = 0.94, 0.94
+CROP = 0.94
 # A map gives two sets: its mean, and its rows at so many positions along each side.
 GRID = 4
 # The steps between two transport maps. With 100 the training oscillates.
@@ -195,15 +195,14 @@ def _random_crops(images: torch.Tensor, random: torch.Generator) -> torch.Tensor
     """A crop of each image, resized for the network. As matrix products, its backward pass is deterministic."""
     count = len(images)
     side = min(max(2 * max(images.shape[2:]), MIN_INPUT_SIDE), MAX_INPUT_SIDE)
-    size, top, left = from_host(lambda: torch.rand(3, count, 1, generator=random), images.device)
-    size = MIN_CROP + (MAX_CROP - MIN_CROP) * size
+    top, left = from_host(lambda: torch.rand(2, count, 1, generator=random), images.device)
     centres = (torch.arange(side, device=images.device) + 0.5) / side
 
     def resizing(pixels: int, offset: torch.Tensor) -> torch.Tensor:
         """Antialiased linear interpolation along an axis, (images, 1, side, pixels)."""
-        positions = (pixels * (offset * (1 - size) + size * centres) - 0.5).clamp(0, pixels - 1)
-        width = (pixels * size / side).clamp(min=1)
-        distances = (positions[:, :, None] - torch.arange(pixels, device=images.device)).abs() / width[:, :, None]
+        positions = (pixels * (offset * (1 - CROP) + CROP * centres) - 0.5).clamp(0, pixels - 1)
+        width = max(pixels * CROP / side, 1)
+        distances = (positions[:, :, None] - torch.arange(pixels, device=images.device)).abs() / width
         return F.normalize((1 - distances).clamp(min=0), p=1, dim=2)[:, None]
 
     return resizing(images.shape[2], top) @ images @ resizing(images.shape[3], left).mT
