@@ -39,16 +39,16 @@ class Running(NamedTuple):
         means: (groups, channels).
         counts: the images in each mean, (groups,).
         covariance: (channels, channels).
-        count: the images in it, ().
-        mapped, mapped_count: the covariance and its count when the transport map was computed.
+        spanned: the images in it, ().
+        mapped, mapped_spanned: these two when the transport map was computed.
     """
 
     means: torch.Tensor
     counts: torch.Tensor
     covariance: torch.Tensor
-    count: torch.Tensor
+    spanned: torch.Tensor
     mapped: torch.Tensor
-    mapped_count: torch.Tensor
+    mapped_spanned: torch.Tensor
 
     @classmethod
     def empty(cls, groups: int, channels: int, device: torch.device) -> Running:
@@ -70,13 +70,13 @@ class Running(NamedTuple):
         centred = (rows - (members @ self.means)[:, None]) * members.sum(dim=1)[:, None, None]
         flat = centred.flatten(0, 1)
         images = added.sum()
-        self.count.copy_((self.count + images).clamp(max=COVARIANCE_SPAN).maximum(images))
-        self.covariance.add_((flat.T @ flat / rows.shape[1] - images * self.covariance) / self.count.clamp(min=1))
+        self.spanned.copy_((self.spanned + images).clamp(max=COVARIANCE_SPAN).maximum(images))
+        self.covariance.add_((flat.T @ flat / rows.shape[1] - images * self.covariance) / self.spanned.clamp(min=1))
         return centred
 
     def note_mapped(self) -> None:
         self.mapped.copy_(self.covariance)
-        self.mapped_count.copy_(self.count)
+        self.mapped_spanned.copy_(self.spanned)
 
 
 class RealSums:
@@ -124,7 +124,7 @@ class Target(NamedTuple):
         """Compute T for `running.mapped`. Until that spans enough images, the real covariance makes up the rest."""
         covariance = self.whitening.T @ running.mapped @ self.whitening + self.noise.diag()
         identity = torch.eye(len(covariance), device=covariance.device)
-        share = (running.mapped_count / COVARIANCE_SPAN).clamp(max=1)
+        share = (running.mapped_spanned / COVARIANCE_SPAN).clamp(max=1)
         self.transport.copy_(inverse_root(identity.lerp_(covariance, share)))
 
     def drift(self, rows: torch.Tensor, centred: torch.Tensor, members: torch.Tensor) -> torch.Tensor:
@@ -134,14 +134,14 @@ class Target(NamedTuple):
 
     def gradient(self, drift: torch.Tensor) -> torch.Tensor:
         """The gradient at the rows themselves, scaled so that all sets count alike."""
-        unit = F.normalize(drift.flatten(), dim=0).view_as(drift) * drift[0].numel() ** -0.5
+        unit: torch.Tensor = F.normalize(drift.flatten(), dim=0).view_as(drift) * drift[0].numel() ** -0.5
         return unit @ self.whitening.T
 
 
 def inverse_root(matrix: torch.Tensor) -> torch.Tensor:
     """The inverse square root of a positive definite matrix, by the coupled Newton-Schulz iteration."""
     # The norm bounds the eigenvalues, and the iteration converges for those up to 1.
-    scale = matrix.norm()
+    scale: torch.Tensor = matrix.norm()
     root = matrix / scale
     inverse = identity = torch.eye(len(matrix), device=matrix.device, dtype=matrix.dtype)
     for _ in range(ITERATIONS):

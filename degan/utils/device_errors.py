@@ -42,5 +42,5 @@ def _device_and_versions() -> str:
         # A broken context may refuse even these questions.
         with contextlib.suppress(RuntimeError):
             device = f"cuda:{torch.cuda.current_device()}, {torch.cuda.get_device_name()}"
-            versions.append(f"cuDNN {torch.backends.cudnn.version()}")  # type: ignore[no-untyped-call]
+            versions.append(f"cuDNN {torch.backends.cudnn.version()}")
     return f"{device} ({', '.join(versions)})"

@@ -245,7 +245,7 @@ def test_with_two_stages_only_the_first_has_it(small_network, tmp_path, monkeypa
     for progress in (0.0, 0.9):
         pair.set_progress(progress)
         pair.gradients((0, pair.size), Batch(torch.rand(2, 3, 128, 128), torch.zeros(2, dtype=torch.int64)))
-        assert pair.frechet.tensors["frechet.local.0.count"] == 2
+        assert pair.frechet.tensors["frechet.local.0.spanned"] == 2
 
 
 # --- settings ---------------------------------------------------------------------------------------
