@@ -51,8 +51,8 @@ def status_of(run: Run, now: RunState, censor: Callable[[str], str] = str) -> St
     assessment = assess_run(run, now.step)
     if assessment == IMPROVING and now.name != "running":
         assessment = assessment._replace(text=f"{assessment.text} at the end")
-    distance, is_far = _distance(run, assessment.text)
-    if is_far and assessment.tone != "bad":
+    distance, is_far = ("", False) if assessment.tone == "bad" else _distance(run, assessment.text)
+    if is_far:
         assessment = assessment._replace(tone="doubt")
 
     lost = losses.lost_workers(run)

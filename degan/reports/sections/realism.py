@@ -66,12 +66,12 @@ def _blind_spot(run: Run) -> Block:
     lines = [metrics.CLASSIFIER.caution]
     if metrics.UTILITY in kinds:
         lines.append("The utility has the same limits.")
-    lines.append("Look at the samples, or measure them by the command below.")
+    lines.append("Look at the samples.")
     return Alert([" ".join(lines)], css="doubt")
 
 
 def command(run: Run) -> list[Block]:
-    """The command to which the warning of `section` refers."""
+    """The command that measures what `section` warns of. It has a long path, so it follows the curves."""
     if _blind_spot(run) is None:
         return []
     return [f'To measure with DINOv2: `degan evaluate {run.argument} --set "run.metrics=[dinov2]"`']

@@ -148,6 +148,9 @@ class Disk:
                 error = self._lack_of_room(write)
                 if error is None:
                     return
+                # Snapshots and grids leave the last inodes to logs and records.
+                if error.errno == errno.ENOSPC and not is_checkpoint:
+                    raise error
                 # The room under a quota is unknown, so a worker's only checkpoint is not risked for a larger one.
                 if error.errno == errno.EDQUOT and rank >= Rank.KEPT and is_larger:
                     raise error

@@ -44,9 +44,12 @@ def test_a_missing_onnx_runtime_names_the_python_that_has_one(monkeypatch, capsy
 def test_a_file_with_other_answers_does_not_replace_the_old_one(monkeypatch, capsys, tmp_path):
     out = tmp_path / "generator.safetensors"
     out.write_text("old")
-    monkeypatch.setattr(
-        export_formats, "_write_safetensors", lambda network, inputs, file, _: file.write_text("new") * torch.ones(1)
-    )
+
+    def write(network, inputs, file, metadata):
+        file.write_text("new")
+        return lambda *arguments: 3 * torch.ones(1)
+
+    monkeypatch.setattr(export_formats, "_write_safetensors", write)
     assert "would differ from the network's outputs" in refused(capsys, out)
     assert out.read_text() == "old" and list(tmp_path.iterdir()) == [out]
 
@@ -77,7 +80,7 @@ def test_layers_that_share_a_tensor_are_exported(tmp_path):
     network[1].weight = network[0].weight
     latents = torch.ones(3, 2)
     assert torch.equal(
-        export_formats._write_safetensors(network, {"latents": latents}, tmp_path / "x.safetensors", {}),
+        export_formats._write_safetensors(network, {"latents": latents}, tmp_path / "x.safetensors", {})(latents),
         network(latents),
     )
 

@@ -106,7 +106,7 @@ def test_the_headline_claims_only_what_holds_for_every_worker(tmp_path, counts, 
 
 @pytest.mark.parametrize(
     ("last", "caption"),
-    [((3, 3), "Each worker has 3. The floor is what"), ((4, 5), "The worst worker has 5. Workers")],
+    [((3, 3), "Each worker has 3. The floor is what"), ((4, 5), "The worst worker has 5. To measure")],
 )
 def test_the_caption_agrees_with_the_curves_and_their_floor(tmp_path, last, caption):
     folder = make_run(tmp_path / "run")
