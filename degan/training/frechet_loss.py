@@ -113,7 +113,7 @@ class FrechetLoss(Component):
         pairs = np.unique(np.stack([labels, shard.groups[chosen]]), axis=1)
         is_large = np.bincount(pairs[0], minlength=self._classes) >= MIN_PATIENTS
         group_of = torch.from_numpy(np.where(is_large, np.arange(self._classes), self._classes))
-        groups = group_of[labels]
+        groups = group_of[torch.as_tensor(labels)]
 
         log.info("starting: computing the features of %d images for the Frechet loss", len(chosen))
         random = torch.Generator().manual_seed(0)
@@ -135,7 +135,7 @@ class FrechetLoss(Component):
     def attach(self, fake: torch.Tensor, labels: torch.Tensor | None, random: torch.Generator) -> torch.Tensor:
         """The same fakes, through which a backward pass also carries this loss's gradient."""
         direction = self._strength * self.direction(fake, labels, random)
-        joined: torch.Tensor = _WithDirection.apply(fake, direction)  # type: ignore[no-untyped-call]
+        joined: torch.Tensor = _WithDirection.apply(fake, direction)
         return joined
 
     def direction(self, fake: torch.Tensor, labels: torch.Tensor | None, random: torch.Generator) -> torch.Tensor:

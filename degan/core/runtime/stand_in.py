@@ -72,7 +72,7 @@ class StandIn(SteppedLearner):
     def parameters(self, section: Section) -> np.ndarray:
         return np.full(section[1] - section[0], CONSTANT)
 
-    def load_parameters(self, section: Section, values: np.ndarray) -> None:
+    def load_parameters(self, section: Section, values: np.ndarray | torch.Tensor) -> None:
         pass
 
     def statistics(self) -> np.ndarray:

@@ -20,7 +20,7 @@ def memory_axes(tensor: torch.Tensor) -> tuple[int, ...]:
     """The order of the axes in which `torch.save` writes the values."""
     if tensor.is_contiguous():
         return tuple(range(tensor.ndim))
-    return tuple(sorted(range(tensor.ndim), key=lambda axis: -tensor.stride(axis)))
+    return tuple(sorted(range(tensor.ndim), key=lambda axis: -tensor.stride()[axis]))
 
 
 def window_start(count: int, length: int = WINDOW_VALUES) -> int:
