@@ -3,8 +3,8 @@ name: digits-photos
 peers: 1
 data: {name: digits, batch_size: 16}
 recipe: photos
-recipe_frechet: true
 model: {name: projected, width: 32, image_size: 64}
 conditional: true
+regularisation: {frechet: 2}
 mode: {name: partial_exchange}
 run: {steps: 1000, snapshot_every: 250, evaluate_every: 1000}

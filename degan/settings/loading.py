@@ -65,7 +65,7 @@ PRIVATE = tuple(_PRIVATE_DEFAULTS)
 ONLY_WHEN_SET = marked_settings(AgreedIfSet)
 # The private settings whose defaults depend on other settings, so that omitting one could change it.
 ALWAYS_SENT = ("connect_timeout_s", "bus.on_isolation", "run.log_every", "run.baseline")
-PLAN_SETTINGS = ("recipe_exchange", "recipe_frechet", "recipe_minutes", "recipe_steps")
+PLAN_SETTINGS = ("recipe_exchange", "recipe_minutes", "recipe_steps")
 RECIPE_SETTINGS = ("recipe", *PLAN_SETTINGS, "fitted")
 
 # Settings that only classifiers, or only GANs, read. Workers that train the other kind need not agree on them.

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from degan.errors import UsageError
 from degan.planning.inputs import Machine, StepCosts
 from degan.planning.length import START_S, STEP_S
-from degan.settings.schema.models import DINOV2, EFFICIENTNET, RESNET
+from degan.settings.schema.models import DINOV2, RESNET
 from degan.utils.durations import duration
 from launch.local.plan import needs_of
 from peers.doctor.link import Link
@@ -133,9 +133,7 @@ def test_a_longer_plan_trains_with_the_same_values(kind, workers, count):
     short, long = (
         planned(dataset=images(count, 64, kind), workers=workers, size=64, minutes=one)[0] for one in (2, 600)
     )
-    assert short.optimiser == long.optimiser
-    # The Frechet loss needs a minimum of time.
-    assert replace(short.regularisation, frechet=0) == replace(long.regularisation, frechet=0)
+    assert (short.optimiser, short.regularisation) == (long.optimiser, long.regularisation)
     assert short.model == replace(long.model, width=short.model.width)
 
 
@@ -227,18 +225,11 @@ def test_a_gpu_takes_larger_batches_and_widths_while_they_are_nearly_free():
     assert choice(1e-5, minutes=2) == (16, 32), "too few steps would remain"
 
 
-def test_the_frechet_loss_is_planned_only_where_it_wins():
-    def has_loss(machine=MACHINES["2 cores"], dataset=None, **options):
-        settings, said = planned(machine, dataset, **options)
-        assert ("Frechet loss" in said) == bool(settings.regularisation.frechet)
-        return bool(settings.regularisation.frechet)
-
-    assert has_loss() and has_loss(mode="fegan") and has_loss(size=256) and has_loss(MACHINES["1 GPU"], size=128)
-    assert not has_loss(minutes=0.5, size=64) and not has_loss(size=32) and not has_loss(MACHINES["1 GPU"], size=256)
-    assert not has_loss(dataset=images(150)) and not has_loss(dataset=images(kind="drawings"))
-    assert not has_loss(mode="mdgan")
-    offline = MACHINES["2 cores"]._replace(missing_weights={EFFICIENTNET: "offline"})
-    assert not has_loss(offline) and "recipe_frechet" in planned(offline)[1]
+def test_the_plan_has_the_frechet_loss_only_on_request_and_names_it():
+    settings, said = planned()
+    assert not settings.regularisation.frechet and "Frechet" not in said
+    settings, said = planned(fixed={"regularisation.frechet": 2})
+    assert settings.regularisation.frechet == 2 and "Frechet loss" in said
 
 
 @pytest.mark.slow
