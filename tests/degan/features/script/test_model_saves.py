@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from degan.features.script import refused
 from launch.commands import main
 from tests.degan.features.script import drawn_saves
 from tests.degan.features.script.scripts import assert_equal
@@ -92,6 +93,15 @@ def test_a_copy_of_the_best_model_by_the_clock_is_refused(sites):
     assert run.train() == [2, 2] and all("save_joint" in one.text.splitlines()[-1] for one in run.started)
 
 
+def test_weights_that_only_a_later_worker_has_loaded_are_not_dropped(sites):
+    run = sites(2, before="if W: model[0].load_state_dict(torch.load(HERE + '/earlier.pt'))")
+    torch.save({"weight": 2 + torch.rand(6, 4), "bias": torch.ones(6)}, run.folder / "earlier.pt")
+    run.start(0)
+    loader = run.start(1)
+    assert loader.end() == 2 and "earlier.pt" in loader.text.splitlines()[-1] and not run.has_saved("top0", 1)
+    assert (run.run / "w1" / refused.FILE).read_text() == refused.START_AGAIN
+
+
 SCRIPT = """\
 import gzip, os, torch, degan
 W = int(os.environ["DEGAN_WORKER"])
@@ -131,7 +141,7 @@ def test_a_refused_run_keeps_its_training_and_the_corrected_command_continues_it
 def test_the_corrected_command_starts_again_after_a_refusal_of_labels_or_of_loaded_weights():
     for name in "ab":
         Path(name).mkdir()
-    torch.save(torch.nn.Linear(8, 4).state_dict(), "earlier.pt")
+    torch.save({"weight": 2 + torch.rand(4, 8), "bias": torch.ones(4)}, "earlier.pt")
     load, roots = "model.load_state_dict(torch.load('earlier.pt'))", ("--set", "data.root=[a,b]")
 
     code, log = _launch(labels="5")
