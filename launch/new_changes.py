@@ -40,6 +40,8 @@ def applied(options: Options, earlier: Experiment, run: Path) -> Options:
     if earlier.mode.is_own and options.mode is None:
         raise UsageError(f"--from {run}: degan new cannot plan its algorithm; add --mode, or set init_from in its file")
     blocks = with_values(minimal_blocks(earlier), dict.fromkeys(_OF_ONE_RUN, MISSING))
+    # As in any plan, the file shows its split.
+    blocks = with_defaults(blocks, {"data.split": msgspec.to_builtins(earlier.data.split)})
     data, changes = _data(blocks["data"], options.data)
     # The plan may change the batch, unless the user gives it.
     batch = {"batch_size": data["batch_size"]} if "batch_size" in data else {}
