@@ -18,6 +18,7 @@ import torch
 from torch.nn import functional as F
 
 from degan.metrics.feature_classifier import reduce
+from degan.training.precision import without_tf32
 from degan.training.random_generators import CPU
 from degan.training.transfers import to_device
 
@@ -89,7 +90,8 @@ class NearestIndex:
             penalties = torch.zeros(len(batch), len(self._centres), device=device)
             if excluded is not None:
                 penalties.masked_fill_(to_device(excluded[start : start + size], device), torch.inf)
-            found.append(self._search_batch(batch, penalties))
+            with without_tf32():
+                found.append(self._search_batch(batch, penalties))
         return Neighbours(*(torch.cat(parts) for parts in zip(*found, strict=True)))
 
     def _search_batch(self, images: torch.Tensor, penalties: torch.Tensor) -> Neighbours:

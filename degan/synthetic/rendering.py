@@ -9,7 +9,6 @@ normalise by stored statistics. A custom one may do neither:
   et al., "Improved Techniques for Training GANs", 2016 (arXiv:1606.03498).
 """
 
-import contextlib
 import functools
 import itertools
 from collections.abc import Iterator
@@ -25,6 +24,7 @@ from degan.storage.artifacts.samples import Generated
 from degan.synthetic.inputs import Inputs, latents_of_seeds, rows_of
 from degan.synthetic.morphing import between_classes, can_morph
 from degan.trained.saved import Saved
+from degan.training.precision import without_tf32
 from degan.training.random_generators import seeded
 from degan.training.transfers import to_device
 from degan.utils.device_draws import drawn_on_cpu
@@ -104,7 +104,7 @@ class Renderer:
 
     def _alone(self, member: int, latent: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
         latents, labels = self._companions
-        with _without_tf32():
+        with without_tf32():
             samples = self._run(member, torch.cat([latent, latents]), torch.cat([label, labels]), noise_seed=0)
         return samples[:1].clone()
 
@@ -128,15 +128,3 @@ class Renderer:
             return generate(latents, given_labels)
         with seeded(noise_seed, self._device), libraries_seeded(noise_seed), drawn_on_cpu():
             return generate(latents, given_labels)
-
-
-@contextlib.contextmanager
-def _without_tf32() -> Iterator[None]:
-    """By default, cuDNN rounds the inputs of a convolution to 10 bits, and the CPU does not."""
-    convolutions = torch.backends.cudnn.conv  # type: ignore[attr-defined]
-    before = convolutions.fp32_precision
-    convolutions.fp32_precision = "ieee"
-    try:
-        yield
-    finally:
-        convolutions.fp32_precision = before

@@ -124,3 +124,15 @@ class LossScale(NamedTuple):
         streak = (self.streak + 1) * is_finite
         factor = torch.where(streak < GROWTH_INTERVAL, self.factor, self.factor * 2)
         return LossScale(torch.where(is_finite, factor, factor / 2).clamp(*SCALE_LIMITS), streak % GROWTH_INTERVAL)
+
+
+@contextlib.contextmanager
+def without_tf32() -> Iterator[None]:
+    """By default, cuDNN rounds the inputs of a convolution to 10 bits, and the CPU does not."""
+    convolutions = torch.backends.cudnn.conv  # type: ignore[attr-defined]
+    before = convolutions.fp32_precision
+    convolutions.fp32_precision = "ieee"
+    try:
+        yield
+    finally:
+        convolutions.fp32_precision = before
