@@ -191,6 +191,12 @@ class StandInSetup(Setup, Evaluator):
     def end_step(self, step: int, bus) -> None:
         """There are no images to check for copies."""
 
+    def prepare_in_background(self) -> None:
+        """There is no classifier to train."""
+
+    def close(self) -> None:
+        pass
+
     def sample_reals(self, count: int) -> torch.Tensor:
         return torch.ones(count, 1, 2, 2)
 
