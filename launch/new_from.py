@@ -183,6 +183,9 @@ def _larger_networks(model: Dcgan | Projected, size: int) -> Values:
 def changed_lines(earlier: EarlierRun, settings: Experiment) -> list[str]:
     """Every setting that differs from the earlier run's; of an export, from those of its networks."""
     changed = differences(earlier.settings, settings)
+    if settings.peers == earlier.settings.places:
+        # A launcher stores the addresses of its own nodes in place of their number.
+        changed.pop("peers", None)
     if earlier.folder is None:
         changed = {key: pair for key, pair in changed.items() if key.partition(".")[0] in ("model", "conditional")}
 

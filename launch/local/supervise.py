@@ -226,6 +226,10 @@ class Supervisor:
             return
         why = f"worker {worker.number} died: {worker.describe_exit()}"
         self._log.record("lost", worker.number, why)
+        if self._has_killed_hung:
+            # The run is over, and its Redis servers end with it.
+            self._log.log(f"{why}. Its log: {worker.log}")
+            return
         self._log.record_restart(worker.number, worker.restart_command)
         others = self._others()
         self._log.log(f"{why}{others}. Its log: {worker.log}\nrestart it with: {worker.restart_command}")

@@ -349,7 +349,7 @@ class LabelLists:
         if table.code_page:
             unconfirmed = [one for one in table.values(label_column) if not one.isascii() and one not in self._declared]
             if unconfirmed:
-                self._guesses.warn(f"{shown(path)}: {code_page_warning(table.code_page, shown(min(unconfirmed)))}")
+                self._guesses.warn(f"{shown(path)}: {code_page_warning(table.code_page, unconfirmed)}")
         spellings = defaultdict(set)
         for row, written in zip(table.rows, table.written, strict=True):
             spellings[row[label_column]].add(written[label_column])

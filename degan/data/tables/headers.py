@@ -6,6 +6,7 @@ import unicodedata
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from degan.data.names import few
 from degan.data.tables.cells import trimmed
 from degan.data.tables.numbers import is_number
 
@@ -117,8 +118,9 @@ def as_named(cell: str, code_page: str, is_name: Callable[[str], bool]) -> str:
     return next(filter(is_name, (content.decode(one, "replace") for one in _CODE_PAGES)), cell)
 
 
-def code_page_warning(code_page: str, text: str) -> str:
-    return f"the file is not UTF-8, and is read as {code_page}; if {text} is misspelt, save it as UTF-8"
+def code_page_warning(code_page: str, texts: Iterable[str]) -> str:
+    examples = few(sorted(set(texts)))
+    return f"the file is not UTF-8, and is read as {code_page}; if anything is misspelt in {examples}, save it as UTF-8"
 
 
 def find_header(rows: Iterable[Sequence[Any]], names: Collection[str]) -> Header | None:

@@ -83,8 +83,8 @@ def read_table(
     table.wanted = {place: name in defaults for name, place in zip(columns, places, strict=True) if place is not None}
     if as_text:
         values = _read_text(table, places, request, defaults)
-        if table.code_page and (word := next(filterfalse(str.isascii, values.flat), "")):
-            table.warnings.append(code_page_warning(table.code_page, shown(word)))
+        if table.code_page and (words := set(filterfalse(str.isascii, values.flat))):
+            table.warnings.append(code_page_warning(table.code_page, words))
     else:
         values = _read_numbers(table, places, request, decimal)
         _fill(values, request, defaults)

@@ -201,6 +201,14 @@ def test_a_list_in_a_code_page_names_its_columns_images_and_classes(root, encodi
     assert found_in(root, label_column=column).classes == classes
 
 
+def test_the_warning_of_a_code_page_shows_each_label_as_it_is_read(root):
+    listed(root, "file,label", [(f"{n}.png", ("bénin", "sévère")[n % 2]) for n in range(6)])
+    (root / "labels.csv").write_bytes((root / "labels.csv").read_text(encoding="utf-8").encode("cp1252"))
+    found = found_in(root)
+    (warning,) = (one for one in found.warnings if "misspelt" in one)
+    assert all(label in warning for label in found.classes)
+
+
 def test_a_number_is_one_label_however_it_is_written(root):
     spellings = ("1", "1.0", '"1,00"', "1E+00", "\N{FULLWIDTH DIGIT ONE}", " 1 ")
     assert found_in(listed(root, "file,label", [(f"{n}.png", one) for n, one in enumerate(spellings)])).classes == (

@@ -198,7 +198,7 @@ def test_the_full_fid_is_torch_fidelitys_of_the_generated_and_the_training_folde
         "run": {"steps": 1, "evaluate_every": 0, "snapshot_every": 0},
     }
     run = str(degan.train(settings, out=tmp_path / "run", processes=False).folder)
-    assert generate.main([run, "--count=5", "--seed=3", f"--out={tmp_path}/samples/"]) == 0
+    assert generate.main([run, "--count=5", "--seed=3", "--keep-copies", f"--out={tmp_path}/samples/"]) == 0
     capsys.readouterr()
     words = [run, f"--inception={lively}", "--full-fid", "--seed=3", "--json"]
     assert evaluate.main([*words, "--set=run.evaluate_batch_size=3"]) == 0

@@ -166,6 +166,13 @@ def test_a_silent_process_that_cannot_be_ended_is_left_behind(monkeypatch, is_ad
     assert one.ended() == (1, None) and "worker 1 is lost: it does not answer" in one.said[-1]
 
 
+def test_a_silent_process_that_is_ended_after_the_others_gets_no_command_to_restart(monkeypatch):
+    one = with_clock(Script(2, {2: {0: 0}}), monkeypatch)
+    one.fleet.workers[1].last_beat_s, one.fleet.when_stopped = 1.0, {1: -9}
+    assert one.ended() == (1, None)
+    assert "worker 1 died" in "".join(one.said) and "restart" not in "".join(one.said)
+
+
 @pytest.mark.parametrize("state", ["beats", "wakes", "has finished"])
 def test_a_slow_worker_is_awaited(tmp_path, monkeypatch, state):
     one = with_clock(Script(2, {6: {0: 0}, 15: {1: 0}}), monkeypatch)
