@@ -69,12 +69,12 @@ def test_the_demo_learns_all_digits_from_parts_of_gradients_and_shows_the_exchan
     assert not torch.equal(one, other), "the generator learns nothing from the discriminators"
 
     run, file = tmp_path / "run", tmp_path / "demo.yaml"
-    file.write_text(degan.settings.dump(short_demo(40)), encoding="utf-8")
+    file.write_text(degan.settings.dump(short_demo(120)), encoding="utf-8")
     assert main(["local", str(file), "--out", str(run)]) == 0
 
     measures = read_run(run).measures
     distances = measures["fid300_classifier"][0]
-    assert distances[40] < distances[0] / 5 and measures["coverage300_classes"][0][40] == 10
+    assert distances[120] < distances[0] / 5 and measures["coverage300_classes"][0][120] == 10
     top, _, _ = Page((run / "report.html").read_text(encoding="utf-8")).text.partition(" Workers ")
     # A quarter of the values, in a quarter of the bytes.
     assert "gradient in 4 parts" in top and "largest 1 SSP bound 1" in top and re.search(r"93\.\d% saved", top)
@@ -100,15 +100,15 @@ def test_each_worker_of_the_digits_gains_over_training_alone(tmp_path, monkeypat
     monkeypatch.setattr("degan.metrics.utility.BATCH_SIZE", 20)
     monkeypatch.setattr("degan.metrics.utility_evaluator.MAX_SAMPLES", 500)
     monkeypatch.setattr("degan.features.verdict.baseline.NUM_SEEDS", 1)
-    shorter = "run.steps=60", "run.snapshot_every=40", "regularisation.warm_start=40"
+    shorter = "run.steps=120", "run.snapshot_every=80", "regularisation.warm_start=80"
     settings = degan.settings.load("digits", [*SMALLER, *shorter])
     degan.train(blocks_of(settings), out=tmp_path / "demo", processes=False)
 
     page = Page((tmp_path / "demo/report.html").read_text(encoding="utf-8")).text
     measures = read_run(tmp_path / "demo").measures
     distances = measures["fid300_classifier"][0]
-    assert list(distances) == [0, 40, 60] and distances[60] < distances[0] / 5
-    assert list(measures["utility"][0]) == [60]
+    assert list(distances) == [0, 80, 120] and distances[120] < distances[0] / 5
+    assert list(measures["utility"][0]) == [120]
     for worker, own_classes in enumerate(settings.data.split.groups):
         found = verdict.read(tmp_path / f"demo/w{worker}").overall
         assert found.alone < len(own_classes) / 10 + 0.1

@@ -126,6 +126,12 @@ def test_a_value_of_an_earlier_recipe_stays(tmp_path, monkeypatch):
     assert main(["new", "first", "--from", str(tmp_path / "first")]) == 0 and changes(earlier) == {"init_from"}
 
 
+def test_the_addresses_of_a_launchers_nodes_are_no_change(tmp_path, capsys):
+    stored_run(tmp_path / "first", {"peers": ["redis://127.0.0.1:7001/0", "redis://127.0.0.1:7002/0"]})
+    assert main(["new", "--from", str(tmp_path / "first")]) == 0
+    assert degan.settings.load(FILE).peers == 2 and "  peers: " not in capsys.readouterr().out
+
+
 def test_other_hosts_get_an_exchange_for_their_links_in_the_same_time(tmp_path, monkeypatch):
     monkeypatch.setattr("launch.new._measure_links", lambda workers, log: [Link(0.5, 1e5)])
     monkeypatch.setattr("launch.new._measure_speeds", lambda workers, device, log: [])

@@ -220,8 +220,9 @@ def test_a_gpu_takes_larger_batches_and_widths_while_they_are_nearly_free():
         return settings.data.batch_size, settings.model.width
 
     assert choice(1e-5) == (64, 64)
-    assert choice(6e-4) == (32, 32)
-    assert choice(2e-3) == (16, 32)
+    # Batches of 16, 32 and 64 take 34, 49 and 78 ms; with the slower images, the first two take 54 and 88 ms.
+    assert choice(1.7e-3) == (32, 32)
+    assert choice(4e-3) == (16, 32)
     assert choice(1e-5, minutes=2) == (16, 32), "too few steps would remain"
 
 

@@ -88,7 +88,7 @@ def paths(chart: str) -> list[str]:
 def test_the_head_of_the_page(run):
     text = text_of(run)
     assert "Finished 40 steps 16 s training time classifier distance 50" in text
-    assert "floor 3.25" in text and "Lower is better. The worst worker has 50. Workers" in text
+    assert "floor 3.25" in text and "Lower is better. The worst worker has 50. To measure with DINOv2" in text
     assert "Bytes 160 kB sent by all workers. Faults" in text
     assert "partial_exchange · mlp · digits · non_saturating · 2 workers · seed 1" in text
 

@@ -77,6 +77,9 @@ class Gauge(Evaluator):
     def __init__(self):
         self.seen = []
 
+    def prepare_in_background(self):
+        pass
+
     def evaluate(self, sample):
         self.seen.append(torch.cat([sample(3), sample(2)]))
         return [Metric("fid5_classifier", float(len(self.seen)), 0.1)]
