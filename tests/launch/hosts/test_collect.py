@@ -106,8 +106,8 @@ def files_of(folder: Path) -> dict[str, bytes]:
 
 def page_of(folder: Path) -> str:
     report.write_report(folder)
-    # The title and the command name the folder.
-    html = (folder / "report.html").read_text().replace(f"--out {folder} ", "--out RUN ")
+    # The title and the commands name the folder.
+    html = (folder / "report.html").read_text().replace(f"{folder} ", "RUN ")
     text = Page(html.replace(f"<title>{folder.name} ", "<title>").replace(f"<h1>{folder.name}<", "<h1><")).text
     # The settings that are private to a host, below which no figure comes.
     return text.partition("Settings and versions")[0]

@@ -31,8 +31,8 @@ def call(*words: str) -> int:
 
 
 def test_the_words_of_a_local_run(monkeypatch):
-    made, ran = [], []
-    monkeypatch.setattr(local, "make", lambda **more: made.append(more) or "the plan")
+    made, ran, plan = [], [], SimpleNamespace(out="o")
+    monkeypatch.setattr(local, "make", lambda **more: made.append(more) or plan)
     monkeypatch.setattr(local, "run", lambda found, log, line: ran.append((found, line)) or 9)
     words = ["local", "a.yaml", "--out", "o", "--workers", "4", "--bus", "fake", "--servers", "one", "--port", "7000"]
     words += [
@@ -48,7 +48,7 @@ def test_the_words_of_a_local_run(monkeypatch):
         "--code",
         "c.py",
     ]
-    assert call(*words) == 9 and ran == [("the plan", ["degan", *words])]
+    assert call(*words) == 9 and ran == [(plan, ["degan", *words])]
     rest = {"file": "a.yaml", "out": "o"}
     asked = {"workers": 4, "overrides": ["a=1", "b=2"], "bus": "fake", "one_server": True, "port": 7000, "resume": True}
     asked |= {"isolated": True, "per_process": 3, "code": "c.py", "minutes": None}
@@ -128,8 +128,8 @@ def test_the_options_of_another_program_are_a_value(monkeypatch, given):
 
 def test_the_record_of_the_command_line_has_no_password(monkeypatch):
     ran = []
-    monkeypatch.setattr(local, "make", lambda *words, **more: more["overrides"])
-    monkeypatch.setattr(local, "run", lambda found, log, line: ran.append((found, line)) or 0)
+    monkeypatch.setattr(local, "make", lambda *words, **more: SimpleNamespace(**more))
+    monkeypatch.setattr(local, "run", lambda found, log, line: ran.append((found.overrides, line)) or 0)
     urls = "script.arguments=[redis://me:sEc#ret@a:1, UNIX://:sEcret@/run/x]"
     call("local", "a.yaml", "--out", "o", "--set", urls, f"--set={urls}")
     ((overrides, line),) = ran
