@@ -133,7 +133,9 @@ def test_a_whole_life(life, capsys):
     last = life.launch([3, 4], "--resume")
     life.await_backup(0)
     (life.folder / "gate").touch()
-    assert last.end() == 0 and left_in(life.sshds.home) == [], last.text
+    assert last.end() == 0, last.text
+    # A script's output stays on its host.
+    assert len(left_in(life.sshds.home)) == 4 and not list(life.sshds.home.rglob("*.key")), "only the four folders"
     life.note(0)
 
     degan("local", "run", "--script", "train.py", "--resume", "--set", f"run.steps={STEPS + 3}")
@@ -145,5 +147,6 @@ def test_a_whole_life(life, capsys):
     assert round(model.weight.item(), 2) in (STEPS + 2, STEPS + 3)
     for values in zip(*life.progress, strict=True):
         assert list(values) == sorted(values), life.progress
-    passes = re.findall(r"^pass (\d+) from (\d+)", (life.run / "w1" / "log.txt").read_text(), re.MULTILINE)
+    logs = [*life.sshds.home.glob(".degan/*/run/w1/log.txt"), life.run / "w1" / "log.txt"]
+    passes = re.findall(r"^pass (\d+) from (\d+)", "".join(log.read_text() for log in logs), re.MULTILINE)
     assert {int(index) - int(weight) for index, weight in passes} <= {0, 1} and len(dict(passes)) == STEPS + 3
