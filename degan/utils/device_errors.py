@@ -3,6 +3,7 @@
 import contextlib
 import sys
 import traceback
+from typing import Any
 
 # torch has an exception type only for the runtime's errors. Those of the libraries begin so.
 LIBRARY_ERRORS = ("CUDA error", "CUDA driver error", "cuDNN error", "cuDNN Frontend error", "cusolver error")
@@ -25,16 +26,14 @@ def explain(error: BaseException) -> str | None:
         return None
     cause = str(first).strip().partition("\n")[0].replace(";", ",")
     places = [f" at {frame.filename}:{frame.lineno}" for frame in traceback.extract_tb(first.__traceback__, -1)]
-    return f"{cause}{''.join(places)}, on {_device_and_versions()}; {FIX}"
+    return f"{cause}{''.join(places)}, on {_device_and_versions(torch)}; {FIX}"
 
 
 def _is_from_library(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and str(error).startswith(LIBRARY_ERRORS)
 
 
-def _device_and_versions() -> str:
-    import torch
-
+def _device_and_versions(torch: Any) -> str:
     device = str(torch.accelerator.current_accelerator())
     versions = [f"PyTorch {torch.__version__}"]
     if torch.cuda.is_initialized():
