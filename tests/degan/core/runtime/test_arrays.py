@@ -166,8 +166,9 @@ class Derived(PartialExchange):
 @pytest.mark.slow
 def test_the_class_decides_about_copies_and_not_its_folder():
     assert keeps_its_gradients(settings_of("dpsgd")) == keeps_its_gradients(experiment_of(Idle)) == [True] * 3
-    # The weights are always a copy, because the learner's own have padding.
-    assert keeps_its_gradients(experiment()) == keeps_its_gradients(experiment_of(Hasty)) == [False, True, False]
+    assert keeps_its_gradients(experiment_of(Hasty)) == [False] * 3
+    # This network's memory has padding, so its weights are read as a copy.
+    assert keeps_its_gradients(experiment()) == [False, True, False]
     assert keeps_its_gradients(experiment_of(Derived)) == [True] * 3
 
 
