@@ -52,8 +52,14 @@ class Running(NamedTuple):
 
     @classmethod
     def empty(cls, groups: int, channels: int, device: torch.device) -> Running:
-        shapes = (groups, channels), (groups,), (channels, channels), (), (channels, channels), ()
-        return cls(*(torch.zeros(shape, device=device) for shape in shapes))
+        return cls(
+            means=torch.zeros(groups, channels, device=device),
+            counts=torch.zeros(groups, device=device),
+            covariance=torch.zeros(channels, channels, device=device),
+            spanned=torch.zeros((), device=device),
+            mapped=torch.zeros(channels, channels, device=device),
+            mapped_spanned=torch.zeros((), device=device),
+        )
 
     def add(self, rows: torch.Tensor, members: torch.Tensor, mean_span: float) -> torch.Tensor:
         """Add a batch; returns its rows minus their groups' means.

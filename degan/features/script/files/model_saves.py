@@ -116,7 +116,9 @@ class _Watch:
             if is_written and not arguments[2] & os.O_APPEND and (loop := self._loop()) is not None:
                 self._note(loop, self._real(arguments[0]))
         elif event in ("os.rename", "os.link") and self._loop() is not None:
-            self._follow(*(self._real(one, follows_link=False) for one in arguments[:2]))
+            old = self._real(arguments[0], follows_link=False)
+            new = self._real(arguments[1], follows_link=False)
+            self._follow(old, new)
 
     def _follow(self, old: str, new: str) -> None:
         """A file or a folder is about to get a new name."""
