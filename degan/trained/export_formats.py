@@ -163,7 +163,10 @@ def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: M
         output_names=["outputs"],
         dynamo=True,
         dynamic_shapes=(shapes,) if has_varargs else shapes,
-        custom_translation_table={torch.ops.aten.dropout.default: _onnx_dropout},
+        custom_translation_table={
+            torch.ops.aten.dropout.default: _onnx_dropout,
+            torch.ops.aten.native_dropout.default: _onnx_dropout_and_mask,
+        },
         verbose=False,
     )
     assert program is not None, "the exporter of dynamo returns its program"
@@ -176,13 +179,17 @@ def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: M
 
 
 def _onnx_dropout(values: Any, p: float, train: bool) -> Any:
-    """ONNX Runtime removes a `Dropout` node, even if it is a generator's noise."""
+    return _onnx_dropout_and_mask(values, p, train)[0]
+
+
+def _onnx_dropout_and_mask(values: Any, p: float, train: bool) -> tuple[Any, Any]:
+    """ONNX Runtime removes a `Dropout` node even if it is a generator's noise, or repeats much of its mask."""
     op = importlib.import_module("onnxscript").opset18
     if not train or p == 0:
-        return op.Identity(values)
+        return op.Identity(values), op.Equal(values, values)
     is_kept = op.GreaterOrEqual(op.RandomUniformLike(values), op.CastLike(op.Constant(value_float=p), values))
     scale = op.CastLike(op.Constant(value_float=1 / (1 - p)), values)
-    return op.Mul(op.Mul(values, op.CastLike(is_kept, values)), scale)
+    return op.Mul(op.Mul(values, op.CastLike(is_kept, values)), scale), is_kept
 
 
 def _write_safetensors(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> Call:

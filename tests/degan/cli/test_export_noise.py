@@ -43,6 +43,10 @@ def test_a_generator_with_noise_is_exported(tmp_path, suffix, noise):
     generator, out = Generator(noise).eval(), tmp_path / f"model{suffix}"
     export_formats.write(generator, LATENTS, out, {})
     assert out.exists()
+    if noise == "dropout":
+        session = pytest.importorskip("onnxruntime").InferenceSession(out)
+        outputs = np.stack([session.run(None, {"latents": LATENTS["latents"].numpy()})[0] for _ in range(1000)])
+        assert np.abs((outputs == 0).mean(axis=0) - 0.2).max() < 0.1, "each value is dropped independently"
     if suffix == ".pt2":
         outputs = torch.export.load(out).module()(torch.zeros(2000, 8))
         assert float((outputs - generator.layer.bias).detach().std()) == pytest.approx(0.1, rel=0.1)
