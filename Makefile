@@ -144,7 +144,7 @@ test-device: $(VENV)/ready
 OLDEST_TESTS ?= tests/test_versions.py tests/degan/cli/test_export.py tests/degan/modes/test_oracles.py \
 	tests/degan/metrics/test_utility.py tests/degan/data/test_femnist.py tests/peers/codecs \
 	tests/degan/features/script/test_trainers.py::test_the_state_of_lightnings_callbacks_resumes \
-	tests/degan/prediction/test_files.py tests/degan/prediction/test_custom.py tests/degan/models/test_endings.py \
+	tests/degan/trained/prediction/test_files.py tests/degan/trained/prediction/test_custom.py tests/degan/models/test_endings.py \
 	tests/degan/training/test_own_networks.py::test_a_network_of_torchscript_trains \
 	tests/examples/test_own_loop.py::test_one_worker_that_resumes_ends_as_the_plain_script
 test-oldest: $(OLDEST)/ready

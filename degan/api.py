@@ -28,7 +28,6 @@ from typing import Any
 import degan.settings
 from degan import user_code
 from degan.errors import RunError, UsageError
-from degan.inversion.options import ITERATIONS, ProjectOptions
 from degan.parsing.hook_names import GAN_LOSSES, TASK
 from degan.parsing.unused_names import GAN_HINT
 from degan.settings.algorithms import CustomSettings, class_settings, overridden_defaults, plain
@@ -40,6 +39,7 @@ from degan.settings.schema.models import AnyOwn
 from degan.storage.runs import events, model_names
 from degan.storage.runs.folder import METRICS, read_run
 from degan.storage.runs.lines import read_lines
+from degan.trained.inversion.options import ITERATIONS, ProjectOptions
 from degan.user_code import SyncPoint
 from degan.utils import backend_flags
 from degan.utils.command_names import options_as_arguments
@@ -131,7 +131,7 @@ class Run:
         Raises:
             UsageError: the model cannot be used, or no sample can be read.
         """
-        from degan.prediction.run import Request, as_inputs, predict
+        from degan.trained.prediction.run import Request, as_inputs, predict
 
         folder, out_path = Path(self.folder), None if out is None else Path(out)
         name = model_names.from_arguments(model)
@@ -198,11 +198,11 @@ class Run:
             OSError: `out` cannot be written.
         """
         from degan.storage.artifacts.samples import as_arrays
-        from degan.synthetic.drawing import StoredGenerator
-        from degan.synthetic.options import PYTHON, DrawOptions, parse_seeds
-        from degan.synthetic.output import SampleRequest, draw, without_bars, write
-        from degan.synthetic.time_lapse import over_steps
-        from degan.synthetic.withholding import without_copies
+        from degan.trained.synthetic.drawing import StoredGenerator
+        from degan.trained.synthetic.options import PYTHON, DrawOptions, parse_seeds
+        from degan.trained.synthetic.output import SampleRequest, draw, without_bars, write
+        from degan.trained.synthetic.time_lapse import over_steps
+        from degan.trained.synthetic.withholding import without_copies
 
         folder = Path(self.folder)
         options = DrawOptions(
@@ -272,8 +272,8 @@ class Run:
         Raises:
             UsageError: the run has no generator of images, an argument is invalid, or no image can be read.
         """
-        from degan.inversion.run import project
-        from degan.prediction.run import Request, as_inputs
+        from degan.trained.inversion.run import project
+        from degan.trained.prediction.run import Request, as_inputs
 
         folder, out_path = Path(self.folder), None if out is None else Path(out)
         class_name = None if label is None else str(label)
@@ -414,7 +414,7 @@ def _releasing_device_memory(*functions: Any) -> Iterator[None]:
         for module in on_cpu:
             module.cpu()
         if "torch" in sys.modules:
-            from degan.training import device_memory
+            from degan.training.device import device_memory
 
             device_memory.release()
 
@@ -542,8 +542,8 @@ def _build_networks(networks: Mapping[str, Any], seed: int) -> dict[str, Any]:
     """
     if not networks:
         return {}
-    from degan.training.device_memory import offload_to_cpu
-    from degan.training.random_generators import seeded
+    from degan.training.device.device_memory import offload_to_cpu
+    from degan.training.device.random_generators import seeded
 
     try:
         with seeded(spawn_seed(seed, "weights")), user_code.using(networks):

@@ -2,7 +2,7 @@
 
     def generator():               latents, float32 (batch, latent), to samples, (batch, *sample_shape) in [-1, 1]
     def discriminator():           samples to logits, (batch, ...), or a list of them; with `model`, also the inputs
-    def generator_loss(gan):       a scalar, and likewise `discriminator_loss`; see `degan.training.gan_losses`
+    def generator_loss(gan):       a scalar, and likewise `discriminator_loss`; see `degan.training.gan.gan_losses`
     def classifier():              samples to logits, (batch, classes)
     def model():                   any network, with:
     def loss(model, batch):        a scalar; or `loss(outputs, targets)`; also works with a classifier

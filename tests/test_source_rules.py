@@ -147,7 +147,7 @@ def test_a_product_with_a_boolean_is_found(source):
     assert products_with_booleans(source) and not products_with_booleans("[0] * count, ' ' * len(a), mask * (a > 0)")
 
 
-TRANSFERS, DEVICE_BACKEND = "degan/training/transfers.py", "degan/utils/device_backend.py"
+TRANSFERS, DEVICE_BACKEND = "degan/training/device/transfers.py", "degan/utils/device_backend.py"
 # The examples are user code.
 DEVICE_FILES = [path for path in FILES if path.is_relative_to(ROOT / "degan") and "example_files" not in path.parts]
 # An argument of `to` that is not visibly a device or a type may be a tensor, which gives both.

@@ -30,7 +30,7 @@ from degan.features.one_shot.makers import ImageNormalisation, Inverter
 from degan.features.one_shot.teachers import Teacher
 from degan.models import classifiers
 from degan.training.build import build
-from degan.training.device import pick_device
+from degan.training.device.choice import pick_device
 
 FOLDER = ROOT / "config" / "experiments" / "one-shot"
 CLASSES, LIMIT, STACKED = 10, 0.8, 3

@@ -34,8 +34,8 @@ from degan.metrics import utility
 from degan.metrics.copies import SourceCheck
 from degan.settings.schema.data import Own
 from degan.storage.artifacts.image_grids import grid, save_png
-from degan.training import names
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
+from degan.training.optim import names
 
 CLASSES, SAMPLES, TEST_IMAGES, GAUSSIAN_DIRECTIONS = 8, 1200, 150, 20
 # Title, training images of a class, and the split.

@@ -17,7 +17,7 @@ DEADLINE_S = 180.0
 
 
 class Still:
-    """A learner whose local steps change nothing and cost nothing; see `degan.training.protocol.Learner`."""
+    """A learner whose local steps change nothing and cost nothing; see `degan.training.learner.protocol.Learner`."""
 
     facts: dict[str, str] = {}
     losses = local_networks = dtypes = ()

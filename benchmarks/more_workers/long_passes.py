@@ -24,7 +24,7 @@ from degan.metrics.dinov2_metrics import Likeness
 from degan.planning import links
 from degan.settings import Experiment
 from degan.settings.dotted import Values, with_values
-from degan.training.device import pick_device
+from degan.training.device.choice import pick_device
 from degan.utils.allocator import reuse_large_blocks
 
 RESULTS = Path(__file__).parent / "results" / "long-passes.jsonl"

@@ -27,8 +27,8 @@ from degan import assemble
 from degan.assemble import build_setup
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
-from degan.training import names
-from degan.training.codecs import build_codec
+from degan.training.learner.codecs import build_codec
+from degan.training.optim import names
 from peers.codecs.feedback import ErrorFeedback
 from peers.vectors.partition import Schedule
 from tests.support.experiments import MNIST_PARAMETERS

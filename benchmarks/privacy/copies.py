@@ -22,7 +22,7 @@ from torchvision.transforms import functional as T
 from benchmarks.support.table import markdown
 from degan.data.base import ImageSource
 from degan.metrics.copies import CERTAIN_SCORE, SourceCheck
-from degan.training.class_means import NOISE_STD
+from degan.training.gan.class_means import NOISE_STD
 
 SIDE = 32
 

@@ -23,9 +23,10 @@ from degan.core.runtime.training import Training
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.settings.dotted import Values, with_values
-from degan.training import build, device_memory
-from degan.training.device import name_of, pick_device
-from degan.training.loader import Loader
+from degan.training import build
+from degan.training.device import device_memory
+from degan.training.device.choice import name_of, pick_device
+from degan.training.loading.loader import Loader
 from degan.utils.allocator import reuse_large_blocks
 from tests.support import fake_device
 

@@ -35,8 +35,8 @@ from degan.planning.template import EXCHANGES
 from degan.settings import Experiment
 from degan.settings.dotted import with_values
 from degan.storage.artifacts.image_grids import grid, save_png
-from degan.training import schedule
-from degan.training.names import DISCRIMINATOR
+from degan.training.optim import schedule
+from degan.training.optim.names import DISCRIMINATOR
 from degan.utils.allocator import reuse_large_blocks
 
 SCORED_IMAGES = 256

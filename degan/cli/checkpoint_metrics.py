@@ -59,9 +59,9 @@ from degan.storage.runs.metrics import (
     plain,
 )
 from degan.storage.runs.model_names import Name
-from degan.synthetic.drawing import StoredGenerator
 from degan.trained.saved import Saved
-from degan.training.device import pick_for_command
+from degan.trained.synthetic.drawing import StoredGenerator
+from degan.training.device.choice import pick_for_command
 from degan.utils.option_checks import DefaultInt, no_effect
 
 

@@ -22,7 +22,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.folder import DATA, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.trained.saved import Saved
-from degan.training import class_digest
+from degan.training.init import class_digest
 
 
 class EvaluationData(NamedTuple):

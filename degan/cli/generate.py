@@ -17,7 +17,7 @@ from degan import user_code
 from degan.errors import UsageError, os_errors
 from degan.settings.loading import FILE
 from degan.storage.runs import model_names
-from degan.synthetic.options import COMMAND, COUNT, PATH_COUNT, DrawOptions, parse_seeds
+from degan.trained.synthetic.options import COMMAND, COUNT, PATH_COUNT, DrawOptions, parse_seeds
 from degan.utils import console, device_option
 from degan.utils.option_checks import DefaultInt, no_effect
 
@@ -97,10 +97,10 @@ def main(argv: list[str]) -> int:
     kind = options.output_kind(arguments.out)
     _check_arguments(arguments, kind)
     # Torch takes seconds to load; a mistyped path is reported before that.
-    from degan.synthetic.drawing import StoredGenerator
-    from degan.synthetic.output import SampleRequest, draw, without_bars, write
-    from degan.synthetic.time_lapse import over_steps
-    from degan.synthetic.withholding import without_copies
+    from degan.trained.synthetic.drawing import StoredGenerator
+    from degan.trained.synthetic.output import SampleRequest, draw, without_bars, write
+    from degan.trained.synthetic.time_lapse import over_steps
+    from degan.trained.synthetic.withholding import without_copies
 
     run = Path(arguments.run)
     worker = arguments.worker if arguments.cell is None else arguments.cell

@@ -48,7 +48,7 @@ def main(argv: list[str]) -> int:
     arguments = _parser().parse_args(argv)
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.data.names import shown
-    from degan.prediction.run import Request, predict
+    from degan.trained.prediction.run import Request, predict
 
     request = Request(
         arguments.run,

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from degan import user_code
-from degan.inversion.options import ITERATIONS, ProjectOptions
 from degan.storage.runs import model_names
+from degan.trained.inversion.options import ITERATIONS, ProjectOptions
 from degan.utils import console, device_option
 
 
@@ -70,9 +70,9 @@ def main(argv: list[str]) -> int:
     )
     options.check("--{} {}")
     # Torch takes seconds to load; a mistyped option is reported before that.
-    from degan.inversion.output import pairs_path
-    from degan.inversion.run import project
-    from degan.prediction.run import Request
+    from degan.trained.inversion.output import pairs_path
+    from degan.trained.inversion.run import project
+    from degan.trained.prediction.run import Request
 
     request = Request(
         given.run, given.inputs, given.out, given.worker, given.model, given.device, given.window, given.as_samples

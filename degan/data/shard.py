@@ -19,7 +19,7 @@ _FLIP_STREAM = 0xF119
 
 
 class BatchReader(Protocol):
-    """Loads the batches of a shard, possibly with prefetching; see `degan.training.loader.Loader`.
+    """Loads the batches of a shard, possibly with prefetching; see `degan.training.loading.loader.Loader`.
 
     Attributes:
         wait_s: the total time that training has waited for batches.

@@ -24,8 +24,8 @@ from degan.models.evaluating import preserve_state
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation
 from degan.storage.runs.metrics import Better, custom_name
-from degan.training import task
-from degan.training.transfers import to_host
+from degan.training.device.transfers import to_host
+from degan.training.tasks import task
 from degan.utils.index_checks import checked_indices
 
 log = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ import torch.nn.functional as F
 
 from degan.models import pretrained
 from degan.settings.schema.models import DINOV2
-from degan.training.transfers import to_device
+from degan.training.device.transfers import to_device
 from degan.utils.advancing import advance
 
 PATCH_SIZE, WIDTH, HEADS, LAYERS = 14, 384, 6, 12

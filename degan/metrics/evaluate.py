@@ -32,8 +32,8 @@ from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
 from degan.storage.runs.metrics import MetricKind, Network
-from degan.training import device_memory
-from degan.training.transfers import to_device
+from degan.training.device import device_memory
+from degan.training.device.transfers import to_device
 from degan.utils.advancing import advance, counted
 
 if TYPE_CHECKING:

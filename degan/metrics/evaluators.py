@@ -14,7 +14,7 @@ from degan.metrics.evaluate import Evaluator
 from degan.metrics.metric import Metric
 from degan.metrics.utility_evaluator import Conditional
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import SteppedLearner
+from degan.training.learner.protocol import SteppedLearner
 
 if TYPE_CHECKING:
     from degan.metrics.task_evaluator import TaskEvaluator

@@ -29,7 +29,7 @@ from torch.nn import functional as F
 
 from degan.data.base import Source, batch_size_for
 from degan.errors import CacheError, DataError
-from degan.training.random_generators import seeded
+from degan.training.device.random_generators import seeded
 from degan.utils.advancing import advance, counted, reported_to
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import locked, save_tensors

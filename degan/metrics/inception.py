@@ -13,8 +13,8 @@ import torch
 
 from degan.errors import UsageError, WeightsError
 from degan.models.state_dict_file import read_state_dict
-from degan.training.random_generators import seeded
-from degan.training.transfers import to_device
+from degan.training.device.random_generators import seeded
+from degan.training.device.transfers import to_device
 from degan.utils.content_digests import sha256_of_file
 from degan.utils.installing import install_command
 from degan.utils.paths import expand

@@ -18,9 +18,9 @@ import torch
 from torch.nn import functional as F
 
 from degan.metrics.feature_classifier import reduce
-from degan.training.precision import without_tf32
-from degan.training.random_generators import CPU
-from degan.training.transfers import to_device
+from degan.training.device.precision import without_tf32
+from degan.training.device.random_generators import CPU
+from degan.training.device.transfers import to_device
 
 CANDIDATES = 8
 # The largest shift is a side divided by this, as in the augmentation `translation`.

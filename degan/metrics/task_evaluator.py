@@ -28,10 +28,10 @@ from degan.models.evaluating import device_of, preserve_state
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn, MatrixFactorisation
 from degan.storage.runs import metrics as table
-from degan.training import device_memory
-from degan.training.precision import for_evaluation
-from degan.training.random_generators import seeded
-from degan.training.task import has_classes
+from degan.training.device import device_memory
+from degan.training.device.precision import for_evaluation
+from degan.training.device.random_generators import seeded
+from degan.training.tasks.task import has_classes
 from degan.utils.advancing import counted
 from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
 

@@ -17,9 +17,9 @@ from torch.nn import functional as F
 
 from degan.metrics.feature_classifier import reduce
 from degan.models.evaluating import device_of
-from degan.training.moving import move_to_device
-from degan.training.random_generators import CPU
-from degan.training.transfers import to_device, to_host
+from degan.training.device.moving import move_to_device
+from degan.training.device.random_generators import CPU
+from degan.training.device.transfers import to_device, to_host
 from degan.utils.advancing import counted
 from degan.utils.device_backend import in_image_format, without_capture_check
 

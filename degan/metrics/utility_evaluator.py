@@ -21,7 +21,7 @@ from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
-from degan.training.random_generators import CPU, seeded
+from degan.training.device.random_generators import CPU, seeded
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
 # The number of samples per class, and the bounds on the total over all classes.

@@ -24,7 +24,7 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 from degan.errors import UsageError
 from degan.metrics.passes import BatchPass, CollationError, Pass
 from degan.metrics.rows import BatchMean, Cases, PerCase, Statistic, WholeSet, nanmean
-from degan.training.random_generators import generators_of, seeded, swap_states
+from degan.training.device.random_generators import generators_of, seeded, swap_states
 from degan.utils import memory
 from degan.utils.advancing import advance
 

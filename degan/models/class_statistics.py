@@ -9,7 +9,7 @@ averaged over the sites do not put it back, and the samples of a class get the c
 Between two exchanges each site also pulls the shared weights towards the hues and sizes of its own classes, and the
 averaged weights match no site's. So a generator that sees real images keeps a second statistic, the mean colour of each
 class (`track_means`), and `calibrated_copy` shifts the samples of a class to it. This statistic is a
-weighted sum of the sites' fixed means (`degan.training.class_means`), so observing it repeatedly reveals nothing more.
+weighted sum of the sites' fixed means (`degan.training.gan.class_means`), so observing it again reveals nothing more.
 
 Both statistics are linear in the batches, so every mode that averages running statistics combines them correctly. The
 calibration needs no data and is deterministic: a checkpoint generates all classes, and the same samples, at every site.

@@ -84,8 +84,8 @@ def run_in_batches(
 class ClassLatents(nn.Module):
     """A learned linear map of the latents for each class, initialised to the identity.
 
-    The latents of `degan.training.encoder` are whitened class by class. This map can undo that, so that the rest of the
-    generator is one decoder for all classes and sites.
+    The latents of `degan.training.gan.encoder` are whitened class by class. This map can undo that, so that the rest of
+    the generator is one decoder for all classes and sites.
     """
 
     # Under Adam, scaling the weights scales their learning rate. Few sites update the rows of each class.
@@ -119,7 +119,7 @@ class ConditionalGenerator(nn.Module):
         self.class_latents: ClassLatents | None = None
 
     def become_decoder(self) -> None:
-        """Add the per-class latent map that `degan.training.encoder` needs, initialised to the identity."""
+        """Add the per-class latent map that `degan.training.gan.encoder` needs, initialised to the identity."""
         self.class_latents = ClassLatents(self.latent, self.classes)
 
     def forward(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:

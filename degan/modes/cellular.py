@@ -40,7 +40,7 @@ from degan.features.cellular.coevolution.population import (
     tournament,
 )
 from degan.features.cellular.population_trainer import PopulationGan
-from degan.training.losses import MUSTANGS
+from degan.training.gan.losses import MUSTANGS
 
 LOSSES = {GENERATOR: "g_loss", DISCRIMINATOR: "d_loss"}
 

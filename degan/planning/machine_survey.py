@@ -8,8 +8,8 @@ from degan.planning.inputs import Machine, Options
 from degan.settings.schema.experiment import Kind
 from degan.settings.schema.models import DINOV2, RESNET
 from degan.storage.runs.environment import usable_cores
-from degan.training.device import accelerators, take_device
-from degan.training.device_shard import DeviceShard
+from degan.training.device.choice import accelerators, take_device
+from degan.training.loading.device_shard import DeviceShard
 
 
 def inspect_machine(options: Options) -> Machine:

@@ -13,7 +13,7 @@ import torch
 from degan.models.projected import Generator
 from degan.settings.schema.models import Projected
 from degan.storage.runs.environment import usable_cores
-from degan.training.device import accelerators, take_device
+from degan.training.device.choice import accelerators, take_device
 from degan.utils import console
 from degan.utils.allocator import reuse_large_blocks
 

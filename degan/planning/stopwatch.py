@@ -21,11 +21,12 @@ from degan.models.backbone import PretrainedNetwork
 from degan.planning.inputs import Dataset, EvaluationCosts, StepCosts
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.metrics import LIKENESS_SAMPLES
-from degan.training import build, device_memory
-from degan.training.gan_pair import GanPair
-from degan.training.learner import GradientLearner
-from degan.training.preconditioner import eigenvectors, rotated_sides
-from degan.training.schedule import SECOND_STAGE
+from degan.training import build
+from degan.training.device import device_memory
+from degan.training.gan.gan_pair import GanPair
+from degan.training.learner.gradient_learner import GradientLearner
+from degan.training.optim.preconditioner import eigenvectors, rotated_sides
+from degan.training.optim.schedule import SECOND_STAGE
 from peers.codecs.base import round_trip
 from peers.codecs.registry import CODECS
 from peers.doctor.link import Link

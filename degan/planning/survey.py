@@ -18,7 +18,7 @@ from degan.planning.machine_survey import inspect_machine, missing_weights
 from degan.planning.plan import plan
 from degan.planning.stopwatch import Stopwatch, local_link
 from degan.settings import yaml_text
-from degan.training.device import fallback_warning, take_device
+from degan.training.device.choice import fallback_warning, take_device
 from degan.utils import console
 from degan.utils.allocator import reuse_large_blocks
 from degan.worker.prepare import check_fit

@@ -11,8 +11,8 @@ from degan.data.data_set import Reader
 from degan.errors import UsageError
 from degan.storage.artifacts.description import Input
 from degan.trained.saved import Saved
-from degan.training import task
-from degan.training.random_generators import CPU
+from degan.training.device.random_generators import CPU
+from degan.training.tasks import task
 from degan.utils.signatures import signature_of
 
 TRACE_BATCH_SIZE = 5

@@ -31,8 +31,8 @@ from degan.storage.runs import facts, metrics, model_names, polled, symptoms
 from degan.storage.runs.folder import METRICS, SHARDS
 from degan.storage.runs.lines import read_lines, read_object
 from degan.storage.runs.records import Records
-from degan.training import class_digest
-from degan.training.task import has_classes
+from degan.training.init import class_digest
+from degan.training.tasks.task import has_classes
 
 # The settings that affect neither the network nor its inputs; and the data settings that do.
 _TRAINING_SETTINGS = ("name", "peers", "mode.", "bus.", "security.", "run.", "optimiser.", "script.", "keep_local")

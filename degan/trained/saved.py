@@ -34,9 +34,9 @@ from degan.storage.runs.model_names import Name
 from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.storage.runs.records import planned_steps
 from degan.trained import describing
-from degan.training import device_memory
-from degan.training.names import MIXTURE
-from degan.training.task import has_classes
+from degan.training.device import device_memory
+from degan.training.optim.names import MIXTURE
+from degan.training.tasks.task import has_classes
 from degan.user_code import warn
 
 _BATCH_SIZE = 256
@@ -384,7 +384,7 @@ class Saved:
     def measure[Metrics](
         self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics], random: torch.Generator
     ) -> Metrics:
-        """Evaluate the network, like `degan.training.protocol.SteppedLearner.measure`.
+        """Evaluate the network, like `degan.training.learner.protocol.SteppedLearner.measure`.
 
         Args:
             random: the RNG for a generator's latents.

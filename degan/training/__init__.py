@@ -1,1 +1,1 @@
-"""The learners, their losses and optimisers, and the conversion between modules and flat vectors."""
+"""The learners, their losses and optimisers. `build` makes one; pyproject.toml has the layers of the packages."""

@@ -6,8 +6,9 @@ import torch
 
 from degan.data.base import Source
 from degan.settings.schema.experiment import Experiment
-from degan.training import device_memory, initial_weights
-from degan.training.learner import GradientLearner
+from degan.training.device import device_memory
+from degan.training.init import initial_weights
+from degan.training.learner.gradient_learner import GradientLearner
 
 
 def on_cpu(settings: Experiment, source: Source) -> GradientLearner:
@@ -63,17 +64,17 @@ def untrained(
 ) -> GradientLearner:
     """As `build`, without the weights of `init_from`."""
     if settings.is_paired:
-        from degan.training.paired import PairedLearner
+        from degan.training.gan.paired import PairedLearner
 
         return PairedLearner(settings, sample_shape, classes, worker, device)
     if settings.classifier is not None:
-        from degan.training.task_learner import TaskLearner
+        from degan.training.tasks.task_learner import TaskLearner
 
         return TaskLearner(settings, sample_shape, classes, device)
     if settings.has_two_stages:
-        from degan.training.two_stages import TwoStagePair
+        from degan.training.gan.two_stages import TwoStagePair
 
         return TwoStagePair(settings, sample_shape, worker, device, classes)
-    from degan.training.gan_pair import GanPair
+    from degan.training.gan.gan_pair import GanPair
 
     return GanPair(settings, sample_shape, worker, device, classes)

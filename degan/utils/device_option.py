@@ -1,4 +1,7 @@
-"""The option `--device` of the commands that use a trained model; `degan.training.device.pick_for_command` reads it."""
+"""The option `--device` of the commands that use a trained model.
+
+`degan.training.device.choice.pick_for_command` reads it.
+"""
 
 import argparse
 import re

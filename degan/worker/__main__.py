@@ -324,7 +324,7 @@ def _train(worker: _Worker) -> int:
 
 def _load_code(worker: _Worker) -> None:
     from degan import user_code
-    from degan.training.device import current_for_code, fallback_warning
+    from degan.training.device.choice import current_for_code, fallback_warning
 
     is_loaded = worker.origin.settings is not None
     with current_for_code(worker.settings.device, worker.settings.local_rank(worker.number)):

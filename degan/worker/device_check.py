@@ -12,12 +12,14 @@ from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.errors import UsageError
 from degan.settings import Experiment
-from degan.training import build, device_memory, loss_trial
-from degan.training.accumulation import Batches
-from degan.training.device import accelerators, fallback_warning, take_device
-from degan.training.learner import GradientLearner
-from degan.training.masked import MaskedLearner
-from degan.training.random_generators import seeded
+from degan.training import build
+from degan.training.device import device_memory
+from degan.training.device.choice import accelerators, fallback_warning, take_device
+from degan.training.device.random_generators import seeded
+from degan.training.learner.accumulation import Batches
+from degan.training.learner.gradient_learner import GradientLearner
+from degan.training.learner.masked import MaskedLearner
+from degan.training.tasks import loss_trial
 from degan.utils import device_errors
 from peers.bus.redis.diagnosis import printable
 from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes

@@ -23,9 +23,9 @@ from degan.settings.schema.data import POINT_DATASETS
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.artifacts.learner_state import frozen_tensors, model_tensors
 from degan.training import build
-from degan.training.initial_weights import why_missing
-from degan.training.names import is_moment
-from degan.training.protocol import Learner
+from degan.training.init.initial_weights import why_missing
+from degan.training.learner.protocol import Learner
+from degan.training.optim.names import is_moment
 from degan.worker import device_check, doctor_links
 from degan.worker.doctor_report import Section
 from degan.worker.prepare import check_fit

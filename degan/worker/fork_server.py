@@ -154,7 +154,11 @@ def main(argv: list[str]) -> int:
     from degan.core.job.process.signals import ThreadSignals
     from degan.metrics import intervals, task_evaluator  # noqa: F401
     from degan.storage.runs import environment
-    from degan.training import encoder, gan_pair, task_learner  # noqa: F401
+    from degan.training.gan import (
+        encoder,  # noqa: F401
+        gan_pair,  # noqa: F401
+    )
+    from degan.training.tasks import task_learner  # noqa: F401
     from degan.utils import device_backend
     from degan.worker import __main__ as worker
     from degan.worker import group, prepare

@@ -6,8 +6,8 @@
 | networks and random generators | signals, which apply to all of them |
 | connections and their threads | their fate if the process is killed |
 
-One worker at a time computes (`degan.training.random_generators`), and one thread at a time reads or sums vectors
-(`peers.vectors.pool`), so a machine needs as many processes as it has cores.
+One worker at a time computes (`degan.training.device.random_generators`), and one thread at a time reads or sums
+vectors (`peers.vectors.pool`), so a machine needs as many processes as it has cores.
 """
 
 import threading

@@ -39,7 +39,7 @@ PLAIN_OUTPUT_INTERVAL_S = 10.0
 
 def run_one(settings: Experiment, worker: int, folder: Path, resume: bool) -> None:
     """Train one worker in the calling thread. Raises RunError."""
-    from degan.training.device import current_restored
+    from degan.training.device.choice import current_restored
 
     with settings_file(settings) as file, _signals_restored(), current_restored():
         if code := _run_worker(worker, file, folder, resume, OWN_PROCESS):

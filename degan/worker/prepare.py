@@ -34,10 +34,12 @@ from degan.settings import code_option
 from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data, read_manifest
-from degan.training import build, keep_local, reach
-from degan.training.device import fallback_warning, take_device
-from degan.training.flat import count_parameters
-from degan.training.names import DISCRIMINATOR, GENERATOR
+from degan.training import build
+from degan.training.device.choice import fallback_warning, take_device
+from degan.training.gan import reach
+from degan.training.learner import keep_local
+from degan.training.learner.flat import count_parameters
+from degan.training.optim.names import DISCRIMINATOR, GENERATOR
 from degan.utils import backend_flags, console
 from degan.utils.logs import Log, PipeFormatter, TerminalHandler
 

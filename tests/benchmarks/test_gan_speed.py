@@ -12,7 +12,7 @@ from benchmarks.more_workers.gan_speed.team import Team
 from degan.datasets import load
 from degan.settings import dotted, recipes
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.training import schedule
+from degan.training.optim import schedule
 from peers.doctor.link import Link
 from tests.support.plans import Speed, images
 

@@ -26,7 +26,7 @@ UNUSED = (
     "degan.models.dcgan",
     "degan.models.projected",
     "degan.reports",
-    "degan.training.task",
+    "degan.training.tasks.task",
     "launch",
     "peers.membership.directory",
     "peers.rounds",

@@ -20,7 +20,7 @@ from degan.storage.runs.choice import BestRoundChoice, ValidationScore
 from degan.storage.runs.events import warnings_of
 from degan.storage.runs.folder import read_run
 from degan.trained.saved import Saved
-from degan.training.run_length import RunLength
+from degan.training.optim.run_length import RunLength
 from tests.degan.reports.reading import text_of
 
 FEDERATED = {"name": "federated", "local_steps": 1, "fraction": 1}

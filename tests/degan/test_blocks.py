@@ -14,7 +14,7 @@ from degan.data.base import PointSource
 from degan.features.study.relay.relay_queue import RelayQueue
 from degan.metrics.copies import read_small
 from degan.metrics.nearest import CANDIDATES, NearestIndex
-from degan.training.transfers import any_nonzero
+from degan.training.device.transfers import any_nonzero
 from peers.bus.redis.tls import Access
 from tests.support import servers
 from tests.support.blocks import tiny_blocks

@@ -26,9 +26,10 @@ from degan.metrics.rows import Cases, PerCase
 from degan.models import custom, projected
 from degan.settings.schema.data import Data
 from degan.settings.schema.models import OwnModel, Projected
-from degan.training import class_weights, device_memory, precision, transfers
-from degan.training.loader import Loader
-from degan.training.random_generators import WorkerRandomState
+from degan.training.device import device_memory, precision, transfers
+from degan.training.device.random_generators import WorkerRandomState
+from degan.training.init import class_weights
+from degan.training.loading.loader import Loader
 from degan.utils.index_checks import checked_indices
 from tests.support import tasks
 from tests.support.devices import REAL, on_device

@@ -37,9 +37,9 @@ from degan.storage.runs import choice, polled
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.records import Records
 from degan.storage.runs.values import Comparison
-from degan.synthetic import membership
-from degan.synthetic.drawing import StoredGenerator
-from degan.synthetic.reals import RealImages
+from degan.trained.synthetic import membership
+from degan.trained.synthetic.drawing import StoredGenerator
+from degan.trained.synthetic.reals import RealImages
 from tests.degan.data.test_growth import Site, noise
 from tests.degan.features.arena.test_fairness import standing
 from tests.degan.reports.reading import text_of

@@ -15,8 +15,8 @@ import degan
 from degan import user_code
 from degan.errors import DeviceMemoryError, UsageError
 from degan.models import custom
-from degan.training import device_memory
-from degan.training.moving import move_to_device
+from degan.training.device import device_memory
+from degan.training.device.moving import move_to_device
 from degan.utils import backend_flags
 from degan.worker import __main__ as worker
 from tests.support import fake_device, tasks

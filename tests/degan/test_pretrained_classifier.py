@@ -49,7 +49,7 @@ def features_of(resnet, images):
 
 
 @pytest.mark.slow
-@tiny_blocks("degan.training.summed", 7)
+@tiny_blocks("degan.training.tasks.summed", 7)
 def test_a_run_gives_the_pooled_classifier_and_computes_each_feature_once(images, cache, tmp_path, monkeypatch):
     resnet, seen, forward = random_resnet(cache, below="m"), [], Backbone.forward
     settings = experiment(images, run={"personal": True, "record": True})

@@ -66,7 +66,7 @@ MUTANTS = (
     ),
     Mutant(
         "a codec rounds integers",
-        "degan/training/codecs.py",
+        "degan/training/learner/codecs.py",
         "Octets() if holds_integers(vector) else codec",
         "codec",
         "tests/degan/core/runtime/test_contract_additions.py::test_real_and_simulated_workers_get_the_same_right_values",

@@ -16,14 +16,14 @@ MUTANTS = (
     ),
     Mutant(
         "a scheduler by epochs steps after every batch",
-        "degan/training/custom_schedule.py",
+        "degan/training/tasks/custom_schedule.py",
         "(epoch_steps if is_by_epoch else 1)",
         "1",
         f"{LIGHTNING}::test_a_scheduler_runs_as_in_the_plain_loop_also_after_a_checkpoint_or_a_join",
     ),
     Mutant(
         "a resume begins the schedule again",
-        "degan/training/custom_optimiser.py",
+        "degan/training/tasks/custom_optimiser.py",
         'self.taken = state.pop("taken", 0)',
         'state.pop("taken", 0)',
         f"{LIGHTNING}::test_a_scheduler_runs_as_in_the_plain_loop_also_after_a_checkpoint_or_a_join",

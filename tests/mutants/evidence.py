@@ -197,10 +197,16 @@ MUTANTS = (
         "old.is_test < new.is_test",
         MOVED,
     ),
-    Mutant("the membership test counts images", "degan/synthetic/membership.py", "reals.patients or [", "[", PATIENTS),
+    Mutant(
+        "the membership test counts images",
+        "degan/trained/synthetic/membership.py",
+        "reals.patients or [",
+        "[",
+        PATIENTS,
+    ),
     Mutant(
         "the membership test does not know the held-out patients",
-        "degan/synthetic/reals.py",
+        "degan/trained/synthetic/reals.py",
         "Cases(test, held_out).patients",
         "held_out",
         PATIENTS,

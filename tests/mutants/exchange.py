@@ -126,7 +126,7 @@ MUTANTS = (
     ),
     Mutant(
         "own lookahead: the trial step changes the optimiser",
-        "degan/training/optimisers.py",
+        "degan/training/optim/optimisers.py",
         "self.moments, self.steps = moments, steps",
         "pass",
         "tests/degan/modes/test_lookahead.py::test_each_gradient_is_taken_after_a_trial_step_with_the_pending_ones",

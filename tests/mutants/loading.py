@@ -7,7 +7,7 @@ LOADER, COPIES = "tests/degan/training/test_loader.py::test_", "tests/degan/mode
 MUTANTS = (
     Mutant(
         "each batch has the same augmentation",
-        "degan/training/loader.py",
+        "degan/training/loading/loader.py",
         "spawn_seed(self._seed, number, kind)",
         "spawn_seed(self._seed, kind)",
         LOADER + "each_generator_has_its_own_numbers_in_each_batch_and_worker_and_is_left_as_it_was",

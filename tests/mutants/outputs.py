@@ -2,9 +2,9 @@
 
 from tests.mutants.mutant import Mutant
 
-UNITS, LATENTS = "tests/degan/synthetic/test_units.py::", "tests/degan/synthetic/test_latents.py::"
+UNITS, LATENTS = "tests/degan/trained/synthetic/test_units.py::", "tests/degan/trained/synthetic/test_latents.py::"
 AVERAGE = "tests/degan/core/runtime/test_final_average.py::"
-COPIES = "tests/degan/synthetic/test_generate.py::test_near_copies_are_a_finding_beyond_the_false_alarms"
+COPIES = "tests/degan/trained/synthetic/test_generate.py::test_near_copies_are_a_finding_beyond_the_false_alarms"
 
 MUTANTS = (
     Mutant(
@@ -30,24 +30,24 @@ MUTANTS = (
     ),
     Mutant(
         "a draw ignores the truncation",
-        "degan/synthetic/drawing.py",
+        "degan/trained/synthetic/drawing.py",
         "self._truncated(inputs) | {",
         "inputs | {",
         LATENTS + "test_truncation_scales_the_latents[0.5]",
     ),
     Mutant(
         "a path jumps between the members of a mixture",
-        "degan/synthetic/drawing.py",
+        "degan/trained/synthetic/drawing.py",
         "self.renderer.with_members(self._truncated(inputs)) | inputs",
         "inputs",
         LATENTS + "test_a_path_stays_with_one_member_of_a_mixture",
     ),
     Mutant(
         "a loop jumps between classes",
-        "degan/synthetic/interpolation.py",
+        "degan/trained/synthetic/interpolation.py",
         "fractions if is_blended else",
         "fractions if False else",
-        "tests/degan/synthetic/test_seeds.py::test_a_loop_passes_its_samples_and_has_no_jump",
+        "tests/degan/trained/synthetic/test_seeds.py::test_a_loop_passes_its_samples_and_has_no_jump",
     ),
     Mutant(
         "the full FID is to the test set",

@@ -58,14 +58,14 @@ MUTANTS = (
     ),
     Mutant(
         "the reconstruction replaces the adversarial loss",
-        "degan/training/adversarial.py",
+        "degan/training/gan/adversarial.py",
         "else loss + samples.reconstruction",
         "else samples.reconstruction",
         DEMO,
     ),
     Mutant(
         "the generator helps the discriminator",
-        "degan/training/adversarial.py",
+        "degan/training/gan/adversarial.py",
         "self._backward(GENERATOR, total,",
         "self._backward(GENERATOR, total - 2 * loss,",
         "tests/test_readme.py::test_the_demos_discriminators_alone_teach_all_digits",

@@ -2,7 +2,7 @@
 
 from tests.mutants.mutant import Mutant
 
-TESTS = "tests/degan/prediction/"
+TESTS = "tests/degan/trained/prediction/"
 
 MUTANTS = (
     Mutant(
@@ -28,7 +28,7 @@ MUTANTS = (
     ),
     Mutant(
         "a formula reaches the spreadsheet",
-        "degan/prediction/output.py",
+        "degan/trained/prediction/output.py",
         "[_quote(escape_cell(name)), cells",
         "[_quote(name), cells",
         TESTS + "test_predict.py::test_cells_stay_text",

@@ -14,28 +14,28 @@ MUTANTS = (
     # --- the settings of the optimiser ---
     Mutant(
         "SOAP gets no weight decay",
-        "degan/training/optimisers.py",
+        "degan/training/optim/optimisers.py",
         "settings.betas, settings.decay, delay, every)",
         "settings.betas, 0.0, delay, every)",
         OPTIMISERS,
     ),
     Mutant(
         "SOAP gets no refresh delay",
-        "degan/training/optimisers.py",
+        "degan/training/optim/optimisers.py",
         "settings.decay, delay, every)",
         "settings.decay, 0, every)",
         OPTIMISERS,
     ),
     Mutant(
         "the rates of local weights do not fall with the steps",
-        "degan/training/learner.py",
+        "degan/training/learner/gradient_learner.py",
         "optimisers[name].decay_after = self._optimiser.decay_after",
         "optimisers[network_of(name)].decay_after = self._optimiser.decay_after",
         OPTIMISERS,
     ),
     Mutant(
         "the EMA of local weights has no ramp",
-        "degan/training/learner.py",
+        "degan/training/learner/gradient_learner.py",
         "1 - self._decay(self._local_ema_steps))",
         "1 - min(self._optimiser.ema_decay, (1 + self._local_ema_steps) / (10 + self._local_ema_steps)))",
         OPTIMISERS,

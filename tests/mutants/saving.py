@@ -39,7 +39,7 @@ MUTANTS = (
     ),
     Mutant(
         "a trial step is saved",
-        "degan/training/learner.py",
+        "degan/training/learner/gradient_learner.py",
         "return self._open_steps > 0",
         "return False",
         "tests/degan/core/job/test_saving.py",

@@ -10,7 +10,7 @@ SPLITTER = "degan/data/train_test.py"
 MUTANTS = (
     Mutant(
         "a site sends the names of its folders",
-        "degan/training/class_digest.py",
+        "degan/training/init/class_digest.py",
         "{digest[:16]} (declare",
         "{names} (declare",
         DECLARED + "test_without_a_declaration_an_empty_folder_is_a_class_and_no_name_is_sent",
@@ -45,7 +45,7 @@ MUTANTS = (
     ),
     Mutant(
         "the initial weights are not loaded",
-        "degan/training/initial_weights.py",
+        "degan/training/init/initial_weights.py",
         "module.load_state_dict(compatible, strict=False)",
         "pass",
         GROWTH + "test_a_new_run_starts_from_earlier_weights",

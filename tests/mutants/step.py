@@ -2,9 +2,9 @@
 
 from tests.mutants.mutant import Mutant
 
-LOSSES, GUARD = "degan/training/losses.py", "degan/training/guard.py"
-NETWORKS, CLASSIFIER = "degan/training/learner.py", "degan/training/task_learner.py"
-OPTIMISERS = "degan/training/optimisers.py"
+LOSSES, GUARD = "degan/training/gan/losses.py", "degan/training/learner/guard.py"
+NETWORKS, CLASSIFIER = "degan/training/learner/gradient_learner.py", "degan/training/tasks/task_learner.py"
+OPTIMISERS = "degan/training/optim/optimisers.py"
 CLASSIFIED = "tests/degan/training/test_classifier.py::test_"
 STEP = "tests/degan/training/test_step.py::test_training_is_that_of_plain_torch"
 RESUMED = "tests/degan/storage/artifacts/test_checkpoints.py::test_training_goes_on_bit_for_bit"
@@ -14,10 +14,10 @@ SEEDS = (
 )
 ORDER = "tests/degan/training/test_pair_order.py::test_"
 LOCAL = "tests/degan/modes/test_local.py::test_"
-FLAT, OWN = "degan/training/flat.py", "tests/degan/training/test_own_networks.py::test_"
+FLAT, OWN = "degan/training/learner/flat.py", "tests/degan/training/test_own_networks.py::test_"
 RATES = "optimiser.generator_lr, DISCRIMINATOR: optimiser.discriminator_lr}"
 SWAPPED = "optimiser.discriminator_lr, DISCRIMINATOR: optimiser.generator_lr}"
-ADVERSARIAL, GAN_LOSSES = "degan/training/adversarial.py", "degan/training/gan_losses.py"
+ADVERSARIAL, GAN_LOSSES = "degan/training/gan/adversarial.py", "degan/training/gan/gan_losses.py"
 CONTRACT, SPECTRAL = "tests/degan/training/test_gan_contract.py::test_", "tests/degan/models/test_spectral.py::test_"
 
 MUTANTS = (
@@ -52,7 +52,7 @@ MUTANTS = (
     ),
     Mutant(
         "a paired model ignores its loss",
-        "degan/training/paired.py",
+        "degan/training/gan/paired.py",
         "inputs, loss)",
         "inputs, loss.detach())",
         f"{CONTRACT}pix2pix_is_the_plain_loop",
@@ -81,14 +81,14 @@ MUTANTS = (
     Mutant("the rates are swapped", ADVERSARIAL, RATES, SWAPPED, STEP),
     Mutant(
         "a loaded count of steps is lost",
-        "degan/training/learner.py",
+        "degan/training/learner/gradient_learner.py",
         "self._optimisers[name].steps = int(counters[name])",
         "pass",
         RESUMED,
     ),
     Mutant(
         "a schedule leaves the user's optimiser alone",
-        "degan/training/custom_optimiser.py",
+        "degan/training/tasks/custom_optimiser.py",
         "group[LR_KEY] = rate * lr_factor",
         "group[LR_KEY] = rate",
         "tests/degan/training/test_task.py::test_a_schedule_scales_the_rate_of_each_group",
@@ -102,7 +102,7 @@ MUTANTS = (
     ),
     Mutant(
         "a frozen parameter that has changed is lost",
-        "degan/training/frozen.py",
+        "degan/training/learner/frozen.py",
         " if self._checksums.get(name) == _checksum(one)",
         "",
         "tests/degan/training/test_task.py::test_a_frozen_parameter_that_the_loss_changes_is_in_the_checkpoint",
@@ -124,7 +124,7 @@ MUTANTS = (
     ),
     Mutant(
         "the average leaves running statistics out",
-        "degan/training/flat.py",
+        "degan/training/learner/flat.py",
         "        self.load_statistics(self.statistics().lerp_(other.statistics(), weight))\n",
         "",
         f"{AVERAGE} {STEP}",
@@ -260,21 +260,21 @@ MUTANTS = (
     ),
     Mutant(
         "a projected GAN augments only the reals",
-        "degan/training/gan_pair.py",
+        "degan/training/gan/gan_pair.py",
         "features(self._augmented(fake))",
         "features(fake)",
         "tests/degan/training/test_drawn_gans.py::test_every_step_equals_plain_autograd_also_after_a_resume",
     ),
     Mutant(
         "the sampling cache stays while one tensor is unchanged",
-        "degan/training/gan_pair.py",
+        "degan/training/gan/gan_pair.py",
         "not all(map(torch.equal",
         "not any(map(torch.equal",
         "tests/degan/training/test_drawn_gans.py::test_samples_follow_every_change_of_the_ema_and_the_mixture",
     ),
     Mutant(
         "an accumulated step replays other latents",
-        "degan/training/adversarial.py",
+        "degan/training/gan/adversarial.py",
         "        on_host(lambda: self._latent_rng.set_state(self._pending_latents))\n",
         "",
         "tests/degan/training/test_drawn_gans.py::test_every_step_equals_plain_autograd_also_after_a_resume",
@@ -288,7 +288,7 @@ MUTANTS = (
     ),
     Mutant(
         "a restored worker samples from the mixture of another",
-        "degan/training/gan_pair.py",
+        "degan/training/gan/gan_pair.py",
         "            self._sampling_cache = None\n            self._means",
         "            self._means",
         "tests/degan/training/test_drawn_gans.py::test_samples_follow_every_change_of_the_ema_and_the_mixture",

@@ -9,7 +9,7 @@ QUIET = f"{LOCAL}::test_drawing_and_checkpointing_change_nothing"
 MUTANTS = (
     Mutant(
         "local running statistics are shared",
-        "degan/training/flat.py",
+        "degan/training/learner/flat.py",
         "[path for path in statistics if path not in local], values",
         "statistics, values",
         f"{LOCAL}::test_local_tensors_are_in_nothing_that_a_runner_can_send",
@@ -44,7 +44,7 @@ MUTANTS = (
     ),
     Mutant(
         "the encoder leaves its noise out of the whitening",
-        "degan/training/encoder.py",
+        "degan/training/gan/encoder.py",
         "+ self._noise[rows, None] * noise",
         "+ 0 * noise",
         f"{UNEQUAL}::test_the_latents_of_a_class_are_standard_normal",

@@ -14,14 +14,14 @@ MUTANTS = (
     ),
     Mutant(
         "two stages: the real crop is at another place",
-        "degan/training/two_stages.py",
+        "degan/training/gan/two_stages.py",
         "factor * corners",
         "corners",
         TESTS + "test_a_trained_crop_is_the_same_place_of_the_sample_and_of_the_real_image",
     ),
     Mutant(
         "two stages: the first stage trains on",
-        "degan/training/two_stages.py",
+        "degan/training/gan/two_stages.py",
         "torch.no_grad()",
         "torch.enable_grad()",
         TESTS + "test_each_stage_trains_all_of_its_weights_and_no_others",

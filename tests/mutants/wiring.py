@@ -33,7 +33,7 @@ MUTANTS = (
     ),
     Mutant(
         "a volume is predicted in another plane than the training's",
-        "degan/prediction/samples.py",
+        "degan/trained/prediction/samples.py",
         "self._steps.decoding",
         "self._steps.decoding.with_plane(None)",
         PREDICTION,
@@ -68,7 +68,7 @@ MUTANTS = (
     ),
     Mutant(
         "skipped batches count in the accumulated mean",
-        "degan/training/accumulation.py",
+        "degan/training/learner/accumulation.py",
         "torch.div(total, len(batch_metrics), out=gradient)",
         "torch.div(total, len(pieces), out=gradient)",
         ACCUMULATION,
@@ -341,14 +341,14 @@ MUTANTS = (
     ),
     Mutant(
         "an epoch of a scheduler ignores accumulation",
-        "degan/training/task_learner.py",
+        "degan/training/tasks/task_learner.py",
         "shard.batches_per_epoch // self.settings.optimiser.accumulate",
         "shard.batches_per_epoch",
         ACCUMULATION,
     ),
     Mutant(
         "an accumulated step reports its last loss",
-        "degan/training/accumulation.py",
+        "degan/training/learner/accumulation.py",
         "torch.stack([one[name] for one in batch_metrics]).mean()",
         "batch_metrics[-1][name]",
         ACCUMULATION,
@@ -495,10 +495,10 @@ MUTANTS = (
     ),
     Mutant(
         "--window is ignored",
-        "degan/prediction/predictor.py",
+        "degan/trained/prediction/predictor.py",
         "steps = self.described.preprocessing.with_window(window)",
         "steps = self.described.preprocessing",
-        "tests/degan/prediction/test_predict.py::test_a_range_that_the_model_does_not_have_is_asked_for",
+        "tests/degan/trained/prediction/test_predict.py::test_a_range_that_the_model_does_not_have_is_asked_for",
     ),
     Mutant(
         "a study's unmasked sums are not recorded",
@@ -565,7 +565,7 @@ MUTANTS = (
     ),
     Mutant(
         "fakes are scored with the classes of the reals",
-        "degan/training/gan_losses.py",
+        "degan/training/gan/gan_losses.py",
         "else samples, self._fake_condition)",
         "else samples, self._real_condition)",
         "tests/degan/training/test_gan_contract.py",

@@ -25,12 +25,12 @@ BLOCKS = (
     "degan.library.diloco.BLOCK",
     "degan.metrics.utility._INFERENCE_BATCH",
     "degan.metrics.utility_evaluator._BATCH_SIZE",
-    "degan.prediction.predictor._BATCH_SIZE",
+    "degan.trained.prediction.predictor._BATCH_SIZE",
     "degan.metrics.nearest._CPU_DISTANCES",
     "degan.metrics.nearest._CPU_QUERIES",
     "degan.metrics.copies._BATCH_SIZE",
-    "degan.training.summed.BATCH_SIZE",
-    "degan.training.transfers.BLOCK_VALUES",
+    "degan.training.tasks.summed.BATCH_SIZE",
+    "degan.training.device.transfers.BLOCK_VALUES",
 )
 SLICE = "peers.vectors.pool.SLICE_VALUES"
 

@@ -11,7 +11,7 @@ from degan.assemble import deployment_of, program_of
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.features.cellular.runner import CellsRunner, grid_of
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from tests.support.averages import memory_bus
 from tests.support.fleets import close, in_threads
 from tests.support.learner_views import unlabelled

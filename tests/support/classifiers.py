@@ -7,7 +7,7 @@ import torch
 
 import degan.settings
 from degan.data.base import Batch
-from degan.training.task_learner import TaskLearner
+from degan.training.tasks.task_learner import TaskLearner
 from tests.support.learner_views import tensors_of
 
 CPU, SHAPE, CLASSES, BATCH = torch.device("cpu"), (1, 8, 8), 5, 6

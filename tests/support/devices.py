@@ -25,7 +25,7 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode
 
-from degan.training.device import pick_device
+from degan.training.device.choice import pick_device
 from degan.utils.signatures import signature_of
 from tests.support import fake_device
 from tests.support.forks import Fork

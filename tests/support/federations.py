@@ -5,7 +5,7 @@ import torch
 
 import degan.settings
 from degan.assemble import program_of
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from tests.support.fleets import close, in_threads
 from tests.support.learner_views import average_of, model_of, unlabelled
 from tests.support.memory_bus import MemoryBus

@@ -9,7 +9,7 @@ import numpy as np
 import degan.settings
 from degan.core.runtime.graph.runner import GraphRunner
 from degan.settings.graph import graph_of
-from degan.training.task_learner import TaskLearner
+from degan.training.tasks.task_learner import TaskLearner
 from tests.support.averages import memory_bus, redis_bus
 from tests.support.classifiers import experiment, new_classifier, stream
 from tests.support.fleets import close, in_threads

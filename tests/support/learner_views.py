@@ -4,9 +4,9 @@ import numpy as np
 import torch
 
 from degan.data.base import Batch
-from degan.training import names
-from degan.training.flat import Flat
-from degan.training.protocol import Counters, Learner
+from degan.training.learner.flat import Flat
+from degan.training.learner.protocol import Counters, Learner
+from degan.training.optim import names
 
 
 def unlabelled(samples: torch.Tensor) -> Batch:

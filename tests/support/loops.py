@@ -26,7 +26,7 @@ from degan.data.dataset_summary import DatasetSummary
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
-from degan.training.run_length import RunLength
+from degan.training.optim.run_length import RunLength
 from peers import activity, timesheet
 from peers.types import MembershipView
 from tests.support.learner_views import unlabelled

@@ -6,7 +6,7 @@ import torch
 
 import degan.settings
 from degan.core.runtime.rounds.swaps import derangement
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from tests.support.fleets import close, in_threads
 from tests.support.learner_views import average_of, network_of, tensors_of, unlabelled
 from tests.support.plain_gans import PlainGan, flat

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from degan import models
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from degan.utils.seeds import spawn_seed
 from tests.support.learner_views import tensors_of
 

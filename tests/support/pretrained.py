@@ -8,7 +8,7 @@ import torchvision
 from degan.errors import WeightsError
 from degan.models import pretrained
 from degan.models.features.efficientnet import FrozenEfficientnet
-from degan.training.random_generators import seeded
+from degan.training.device.random_generators import seeded
 
 RANDOM = "tests/resnet"
 
@@ -44,7 +44,7 @@ class SmallEfficientnet(FrozenEfficientnet):
 
 
 def small_efficientnet(monkeypatch):
-    monkeypatch.setattr("degan.training.frechet_loss.FrozenEfficientnet", SmallEfficientnet)
+    monkeypatch.setattr("degan.training.gan.frechet_loss.FrozenEfficientnet", SmallEfficientnet)
 
 
 def need(*names):

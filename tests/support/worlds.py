@@ -44,8 +44,8 @@ from degan.metrics.evaluate import Evaluator
 from degan.modes.cellular import Cellular
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.lines import parse as parse_lines
-from degan.training import losses
-from degan.training.gan_pair import GanPair
+from degan.training.gan import losses
+from degan.training.gan.gan_pair import GanPair
 from degan.utils.seeds import spawn_seed
 from degan.utils.signatures import signature_of
 from degan.worker import __main__ as worker_main

@@ -7,7 +7,7 @@ import pytest
 
 import degan.settings
 from degan.core.job.saving import Saver
-from degan.training.run_length import RunLength, Spent
+from degan.training.optim.run_length import RunLength, Spent
 
 
 @pytest.mark.parametrize("limit", ["run.steps=6", "run.minutes=1", "run.epochs=2"])

@@ -143,7 +143,7 @@ def test_a_run_takes_the_steps_of_torch(tmp_path, monkeypatch, algorithm, has_de
 @pytest.mark.parametrize("algorithm", GIVEN)
 def test_each_network_of_a_gan_has_its_own_rate_and_the_ema_follows_all_its_limits(tmp_path, monkeypatch, algorithm):
     # Then the ramp, the warm-up and `ema_decay` each limit the decay in some step.
-    monkeypatch.setattr("degan.training.learner.MIN_RAMPED_EMA_STEPS", 1)
+    monkeypatch.setattr("degan.training.learner.gradient_learner.MIN_RAMPED_EMA_STEPS", 1)
     # Only the loop applies these two.
     given = GIVEN[algorithm] | OF_GANS | {"warm_up": 0, "schedule": None}
     values = {

@@ -22,7 +22,7 @@ from degan.planning.inputs import Dataset, Machine, Options
 from degan.planning.plan import plan
 from degan.settings import Experiment
 from degan.settings.dotted import Values, blocks_of, value_of, with_values
-from degan.training import schedule
+from degan.training.optim import schedule
 
 # The reference core is timed after so many batches of all workers together.
 BATCHES_PER_TIMING = 300

@@ -21,8 +21,8 @@ from degan.data.sharding import split
 from degan.features.arena.world.wire import decode_entries
 from degan.settings import Experiment
 from degan.training import build
-from degan.training.loader import Loader
-from degan.training.random_generators import CPU
+from degan.training.device.random_generators import CPU
+from degan.training.loading.loader import Loader
 from peers.exchange.exchange import make_rule
 from peers.types import Buffer
 from peers.vectors.buffers import BufferPool

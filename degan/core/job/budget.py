@@ -1,7 +1,7 @@
 """Counts what a worker spends of `run.minutes` and `run.epochs`, and agrees on the run's length with its peers.
 
-`degan.training.run_length` has the arithmetic. Without these settings the length is `run.steps`, and nothing is sent,
-unless an extension has begun the two stages of a generator again.
+`degan.training.optim.run_length` has the arithmetic. Without these settings the length is `run.steps`, and nothing is
+sent, unless an extension has begun the two stages of a generator again.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from degan.settings.schema.run import Run
 from degan.storage.artifacts.checkpoints import Checkpoint
 from degan.storage.runs import choice
 from degan.storage.runs.records import PLANNED_STEPS
-from degan.training.run_length import RunLength, Segment, Spent
+from degan.training.optim.run_length import RunLength, Segment, Spent
 from degan.utils.structs import convert_or_none
 
 CHECKPOINT_KEY = "budget"

@@ -15,8 +15,8 @@ from degan.storage.artifacts.checkpoints import BACKGROUND_BYTES
 from degan.storage.runs.disk import Disk, bytes_of
 from degan.storage.runs.folder import worker_folders
 from degan.storage.runs.ranking import CHECKPOINTS, checkpoints_in
-from degan.training.device import is_cpu
-from degan.training.protocol import Learner
+from degan.training.device.choice import is_cpu
+from degan.training.learner.protocol import Learner
 from degan.utils import memory
 from degan.utils.locks import is_locked
 from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes

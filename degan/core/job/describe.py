@@ -21,7 +21,7 @@ from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs.environment import describe
 from degan.storage.runs.folder import CODE, DATA, ENVIRONMENT, NEAREST, REALS, SHARDS
-from degan.training.random_generators import RNG_LOCK
+from degan.training.device.random_generators import RNG_LOCK
 from degan.utils import content_digests
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import EVENTS, LOG

@@ -28,7 +28,7 @@ from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs import attendance
 from degan.storage.runs.provenance import BEST, RESULT, STOPPED, Model
 from degan.training import build
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from peers import activity
 from peers.board import Wait
 from peers.bus.interface import Bus

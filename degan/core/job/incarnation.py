@@ -23,7 +23,7 @@ from degan.core.runtime.connect import directory_of
 from degan.core.runtime.final_model import StopRequestedError
 from degan.errors import UsageError
 from degan.settings import Experiment
-from degan.training.initial_weights import why_missing
+from degan.training.init.initial_weights import why_missing
 from peers.errors import AwayError, BusError, LeaseExpiredError, OtherValuesError, PeersError, SetupError
 from peers.membership.lifecycle import can_heal, heal
 from peers.membership.sides import History

@@ -44,7 +44,7 @@ from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.artifacts.checkpoints import WORKER_COUNT_KEY, Checkpoints, check_same_experiment
 from degan.storage.runs import attendance, leader_record, set_aside, strays
 from degan.storage.runs.folder import FLUSHED_KEY, FORKED_KEY, INCARNATIONS_KEY, INTERIM_KEY, YIELDED
-from degan.training.protocol import LeftError
+from degan.training.learner.protocol import LeftError
 from degan.utils import service_terms
 from degan.utils.advancing import advance
 from degan.utils.command_names import resume_option

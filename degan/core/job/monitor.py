@@ -38,7 +38,7 @@ from degan.storage.runs.metrics import POOLED_CASES_KEY, as_fields, is_custom, k
 from degan.storage.runs.ranking import Rank
 from degan.storage.runs.records import PLANNED_STEPS, TRAFFIC_COUNTERS
 from degan.storage.runs.snapshots import Snapshots
-from degan.training.names import CLASSIFIER, MODEL
+from degan.training.optim.names import CLASSIFIER, MODEL
 from degan.utils.atomic import write_atomically
 from degan.utils.locks import is_locked
 from degan.utils.seeds import spawn_seed

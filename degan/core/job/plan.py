@@ -14,7 +14,7 @@ from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.mode import Runner
 from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 
 
 class Job(Protocol):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from degan.core.runtime.driver import innermost_user_line
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 
 # After this time the algorithm's current line is printed, because it may be in an infinite loop.
 SLOW_S = 10.0

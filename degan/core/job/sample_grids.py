@@ -12,7 +12,7 @@ from degan.metrics.evaluators import conditional_generator
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.class_grid import class_grid
 from degan.storage.artifacts.image_grids import grid, is_drawable
-from degan.training.protocol import SteppedLearner
+from degan.training.learner.protocol import SteppedLearner
 from degan.utils.seeds import spawn_seed
 
 # A grid of samples is square.

@@ -52,13 +52,14 @@ from degan.storage.artifacts.tensor_file import write_tensors
 from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.initial_weights import COPY
 from degan.storage.runs.named_classes import CLASS_NAMES
-from degan.training import class_digest, class_weights, initial_weights, reach
-from degan.training.device import pick_device
-from degan.training.keep_local import local_tensors
-from degan.training.learner import GradientLearner
-from degan.training.loader import Loader
-from degan.training.names import AVERAGE, GENERATOR, MIXTURE
-from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
+from degan.training.device.choice import pick_device
+from degan.training.device.random_generators import RNG_LOCK, WorkerRandomState, seeded
+from degan.training.gan import reach
+from degan.training.init import class_digest, class_weights, initial_weights
+from degan.training.learner.gradient_learner import GradientLearner
+from degan.training.learner.keep_local import local_tensors
+from degan.training.loading.loader import Loader
+from degan.training.optim.names import AVERAGE, GENERATOR, MIXTURE
 from degan.utils.allocator import reuse_large_blocks
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import seed_libraries, spawn_seed

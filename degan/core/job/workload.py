@@ -19,8 +19,8 @@ from degan.metrics.metric import Metric
 from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.checkpoints import Checkpoint
-from degan.training.device import name_of
-from degan.training.protocol import Learner
+from degan.training.device.choice import name_of
+from degan.training.learner.protocol import Learner
 from peers.bus.interface import Bus
 
 # A mode's arrays and values in a checkpoint.

@@ -9,7 +9,7 @@ from degan.core.runtime.program import Program
 from degan.core.runtime.requirements import Requirements
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from peers.bus.interface import Bus
 from peers.types import MembershipView
 

@@ -5,8 +5,8 @@ It is sent with a joiner's state. Rounds with a leader have none, and use `degan
 
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
-from degan.training import names
-from degan.training.protocol import Counters, Learner, Vectors
+from degan.training.learner.protocol import Counters, Learner, Vectors
+from degan.training.optim import names
 from peers.wire.layout import AtMost
 
 # The vector that holds the bytes of `Learner.carried`.

@@ -15,7 +15,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.runs.provenance import fingerprint_of
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from peers.all_reduce.layout import PROTOCOL
 from peers.bus.interface import Bus
 from peers.bus.redis.bus import RedisBus

@@ -10,7 +10,7 @@ from degan.data.shard import Shard
 from degan.outgoing.initial_model import InitialModel
 from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from peers.chaos.attacks import Attack
 from peers.membership.sides import History
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from degan.core.runtime import final_model
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Learner
-from degan.training.total import Total
+from degan.training.learner.protocol import Learner
+from degan.training.learner.total import Total
 from peers.bus.interface import Bus
 from peers.membership.lease import live_leases
 

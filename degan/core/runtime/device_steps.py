@@ -14,11 +14,11 @@ from typing import NamedTuple
 import torch
 
 from degan.data.base import Batch
-from degan.training.accumulation import Batches
-from degan.training.guard import NonFiniteGuard
-from degan.training.masked import MaskedLearner
-from degan.training.protocol import DISCRIMINATOR_ONLY, Section
-from degan.training.transfers import to_host_later
+from degan.training.device.transfers import to_host_later
+from degan.training.learner.accumulation import Batches
+from degan.training.learner.guard import NonFiniteGuard
+from degan.training.learner.masked import MaskedLearner
+from degan.training.learner.protocol import DISCRIMINATOR_ONLY, Section
 
 # The steps that stay queued while the host reads an earlier one.
 LAG_STEPS = 2

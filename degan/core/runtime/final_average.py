@@ -19,8 +19,9 @@ from degan.core.runtime.connect import fingerprint
 from degan.settings import between_workers
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training import keep_local, names
-from degan.training.protocol import Learner
+from degan.training.learner import keep_local
+from degan.training.learner.protocol import Learner
+from degan.training.optim import names
 from peers import activity
 from peers.board import Board, Post, Wait, transfers
 from peers.bus.interface import Bus

@@ -21,8 +21,8 @@ from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance, provenance
 from degan.storage.runs.provenance import EMPTY, FinishMark, Model, Provenance, Unit, Vote
-from degan.training import names
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
+from degan.training.optim import names
 from peers.board import Board
 from peers.bus.interface import Bus
 from peers.bus.states import Vectors, state_layout

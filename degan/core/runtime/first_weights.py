@@ -8,8 +8,8 @@ import contextlib
 from collections.abc import Callable, Mapping
 
 from degan.storage.runs.provenance import INITIAL
-from degan.training.codecs import torch_cast
-from degan.training.protocol import Learner
+from degan.training.learner.codecs import torch_cast
+from degan.training.learner.protocol import Learner
 from peers.board import Board, Wait, transfers
 from peers.bus.interface import Bus
 from peers.bus.states import POLL_S, state_layout

@@ -27,10 +27,10 @@ from degan.core.runtime.split_step import SplitStep
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
-from degan.training import names
-from degan.training.flat import to_numpy
-from degan.training.names import DISCRIMINATOR, GENERATOR
-from degan.training.protocol import Counters, Vectors, stepped
+from degan.training.learner.flat import to_numpy
+from degan.training.learner.protocol import Counters, Vectors, stepped
+from degan.training.optim import names
+from degan.training.optim.names import DISCRIMINATOR, GENERATOR
 
 OPPONENT = {GENERATOR: DISCRIMINATOR, DISCRIMINATOR: GENERATOR}
 

@@ -16,7 +16,7 @@ from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.attendance import has_dynamic_membership
 from degan.storage.runs.provenance import INITIAL, digested, undigested
-from degan.training.total import Summed
+from degan.training.learner.total import Summed
 from peers.board import Wait
 from peers.bus.interface import Bus
 from peers.errors import BusError, StalledError

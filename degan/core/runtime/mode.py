@@ -13,8 +13,8 @@ from degan.core.runtime.program import Program
 from degan.core.runtime.requirements import Requirements
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Learner
-from degan.training.run_length import RunLength
+from degan.training.learner.protocol import Learner
+from degan.training.optim.run_length import RunLength
 from peers.bus.interface import Bus
 from peers.types import MembershipView
 

@@ -11,8 +11,8 @@ from degan.core.runtime.context import Context
 from degan.core.runtime.meeting import Meeting
 from degan.core.runtime.mode import Runner
 from degan.settings.schema.experiment import Experiment
-from degan.training.names import BATCHES, network_of
-from degan.training.protocol import Counters, Learner, Vectors
+from degan.training.learner.protocol import Counters, Learner, Vectors
+from degan.training.optim.names import BATCHES, network_of
 from peers.bus.interface import Bus
 from peers.membership.lifecycle import HasRoster
 from peers.types import MembershipView

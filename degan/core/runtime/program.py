@@ -9,7 +9,7 @@ from degan.core.runtime.rehearsal import NoPeers, Rehearsal
 from degan.core.runtime.stand_in import StandIn
 from degan.core.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 
 # The number of steps of a small model's rehearsal; a large model gets about `VALUE_BUDGET / size` steps.
 MAX_STEPS, VALUE_BUDGET = 8, 20_000_000

@@ -15,15 +15,15 @@ from degan.data.base import Batch
 from degan.errors import SettingsError
 from degan.models.conditional import call_with_labels
 from degan.models.evaluating import evaluating
-from degan.training import losses
-from degan.training.adversarial import Samples
-from degan.training.flat import Flat, to_numpy
-from degan.training.gan_losses import OWN, Side
-from degan.training.gan_pair import GanPair
-from degan.training.names import BUFFERS, DISCRIMINATOR, GENERATOR
-from degan.training.protocol import Vectors
-from degan.training.random_generators import seeded
-from degan.training.transfers import to_device
+from degan.training.device.random_generators import seeded
+from degan.training.device.transfers import to_device
+from degan.training.gan import losses
+from degan.training.gan.adversarial import Samples
+from degan.training.gan.gan_losses import OWN, Side
+from degan.training.gan.gan_pair import GanPair
+from degan.training.learner.flat import Flat, to_numpy
+from degan.training.learner.protocol import Vectors
+from degan.training.optim.names import BUFFERS, DISCRIMINATOR, GENERATOR
 from degan.utils.seeds import spawn_seed
 
 
@@ -46,7 +46,7 @@ class Rivals:
             network: `generator` or `discriminator`.
             real: samples with their classes; a built-in loss of the generator uses only their number.
             rival: the opponent, by the names of its vectors; None for the other network of this pair.
-            loss: one of `degan.training.losses`; None for the configured loss.
+            loss: one of `degan.training.gan.losses`; None for the configured loss.
         """
         pair = self._pair
         latents = self._pair.draw(len(real.samples))

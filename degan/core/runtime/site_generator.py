@@ -25,9 +25,9 @@ from degan.outgoing.generators import MIN_PATIENTS, sends_generator, watches_gen
 from degan.settings.schema.data import RunData
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.initial_weights import has_checkpoint
-from degan.training.names import GENERATOR
-from degan.training.protocol import SteppedLearner
-from degan.training.transfers import to_device
+from degan.training.device.transfers import to_device
+from degan.training.learner.protocol import SteppedLearner
+from degan.training.optim.names import GENERATOR
 from degan.utils.seeds import spawn_seed
 
 # The first check of joint training is after this many epochs, and the next ones whenever they have grown by a factor.

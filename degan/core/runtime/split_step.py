@@ -9,11 +9,11 @@ import torch
 
 from degan.data.base import Batch
 from degan.models.conditional import call_with_labels
-from degan.training.adversarial import Samples
-from degan.training.flat import to_numpy
-from degan.training.gan_losses import Side
-from degan.training.gan_pair import GanPair
-from degan.training.names import GENERATOR
+from degan.training.gan.adversarial import Samples
+from degan.training.gan.gan_losses import Side
+from degan.training.gan.gan_pair import GanPair
+from degan.training.learner.flat import to_numpy
+from degan.training.optim.names import GENERATOR
 
 # The name of the loss scale for the feedback's backward pass.
 FEEDBACK = "feedback"

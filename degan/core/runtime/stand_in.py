@@ -8,7 +8,7 @@ import torch
 
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Counters, Learner, Section, Step, SteppedLearner, Vectors, stepped
+from degan.training.learner.protocol import Counters, Learner, Section, Step, SteppedLearner, Vectors, stepped
 
 # The value of everything that a stand-in returns. Zeros would cause divisions by zero.
 CONSTANT = np.float32(1e-3)

@@ -22,7 +22,7 @@ from degan.core.runtime.context import Context
 from degan.core.runtime.final_model import StopRequestedError
 from degan.errors import UsageError, os_errors
 from degan.storage.runs.provenance import seat_of, training_seats
-from degan.training.total import Summed, Total, digest_of
+from degan.training.learner.total import Summed, Total, digest_of
 from peers.board import Board, Wait, transfers
 from peers.bus.interface import Bus
 from peers.bus.states import state_layout

@@ -20,9 +20,9 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training import loss_trial
-from degan.training.learner import GradientLearner
-from degan.training.protocol import Step
+from degan.training.learner.gradient_learner import GradientLearner
+from degan.training.learner.protocol import Step
+from degan.training.tasks import loss_trial
 
 if TYPE_CHECKING:
     from degan.metrics.task_evaluator import TaskEvaluator
@@ -79,7 +79,7 @@ def _try_functions(learner: GradientLearner, shard: Shard, evaluator: Evaluator 
 @contextlib.contextmanager
 def _watching_loss_parameters(learner: GradientLearner) -> Iterator[None]:
     """Object to a parameter of the loss that gets a gradient. A module in eval mode, such as a teacher, is fixed."""
-    from degan.training import task
+    from degan.training.tasks import task
 
     candidates: set[nn.Parameter] = set()
     for one in task.objects_of(learner.custom.loss):

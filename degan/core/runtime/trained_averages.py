@@ -21,7 +21,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.provenance import fingerprint_of
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from peers.board import Board
 from peers.bus.interface import Bus
 from peers.bus.parallel import ask_all

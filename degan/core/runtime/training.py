@@ -27,15 +27,22 @@ from degan.settings.schema.models import AnyOwn
 from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training import names
-from degan.training.accumulation import with_accumulation
-from degan.training.buffers import TableWatch, places_of
-from degan.training.device_vector import DeviceVector
-from degan.training.flat import to_numpy
-from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
-from degan.training.masked import MaskedLearner
-from degan.training.protocol import ALTERNATING_BY_TRIAL, DISCRIMINATOR_ONLY, Counters, Learner, Section, stepped
-from degan.training.transfers import any_nonzero, vector_to_device
+from degan.training.device.device_vector import DeviceVector
+from degan.training.device.transfers import any_nonzero, vector_to_device
+from degan.training.learner.accumulation import with_accumulation
+from degan.training.learner.buffers import TableWatch, places_of
+from degan.training.learner.flat import to_numpy
+from degan.training.learner.guard import MAX_MAGNITUDE, NonFiniteGuard
+from degan.training.learner.masked import MaskedLearner
+from degan.training.learner.protocol import (
+    ALTERNATING_BY_TRIAL,
+    DISCRIMINATOR_ONLY,
+    Counters,
+    Learner,
+    Section,
+    stepped,
+)
+from degan.training.optim import names
 from peers.rules.remote import Remote
 from peers.vectors.reduce import is_finite
 

@@ -6,8 +6,8 @@ from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MAX_REFRESH_EVERY
-from degan.training import capture
-from degan.training.learner import GradientLearner
+from degan.training.device import capture
+from degan.training.learner.gradient_learner import GradientLearner
 
 
 def typical(settings: Experiment) -> Experiment:

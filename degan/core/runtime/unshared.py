@@ -8,7 +8,7 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 
 
 class Unshared(Local, frozen=True, tag="local"):

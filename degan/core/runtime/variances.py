@@ -14,8 +14,8 @@ from torch import nn
 
 from degan.errors import UsageError
 from degan.settings.schema.modes.base import ModeSettings
-from degan.training.names import AVERAGE
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
+from degan.training.optim.names import AVERAGE
 
 VARIANCE_BUFFER = "running_var"
 FIX = (

@@ -537,7 +537,7 @@ def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Itera
     for kind, (low, high) in ranges.items():
         span = f"from {low:.3g} to {high:.3g}"
         scale = ranges.scales().get(kind, Scale(0, 255))
-        # `degan.training.reach` refuses wider values where they are wrong.
+        # `degan.training.gan.reach` refuses wider values where they are wrong.
         if kind == UNSCALED and low >= 0 and high <= 1.5 and user_code.optional_part("classifier") is None:
             fix = "scale them, for instance by torchvision's Normalize"
             yield f"the values are {span}, but a generator's are from -1 to 1; {fix}"

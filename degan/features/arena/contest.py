@@ -34,7 +34,7 @@ from degan.parsing import hook_names
 from degan.settings.graph import graph_of
 from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.runs.metrics import UTILITY, kind_of
-from degan.training.random_generators import seeded
+from degan.training.device.random_generators import seeded
 from degan.utils import forking
 from degan.utils.pacing import Pacer
 from degan.utils.seeds import libraries_seeded

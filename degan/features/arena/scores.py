@@ -31,8 +31,8 @@ from degan.metrics.metric import Metric, score, validation_metric
 from degan.metrics.rows import Cases
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.storage.runs.metrics import is_lower_better
-from degan.training.learner import GradientLearner
-from degan.training.names import AVERAGE
+from degan.training.learner.gradient_learner import GradientLearner
+from degan.training.optim.names import AVERAGE
 from degan.utils.grouping import grouped
 from degan.utils.seeds import spawn_seed
 

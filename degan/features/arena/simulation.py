@@ -29,7 +29,7 @@ from degan.metrics.metric import primary_metric
 from degan.settings import Experiment
 from degan.storage.runs.metrics import UTILITY
 from degan.training import build
-from degan.training.device import take_device
+from degan.training.device.choice import take_device
 
 # How many workers' own models are measured; a GAN's metric costs far more.
 MEASURED_WORKERS, GAN_MEASURED_WORKERS = 16, 2

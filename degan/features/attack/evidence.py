@@ -29,8 +29,8 @@ from degan.storage.runs.folder import DATA, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.recordings import recordings
 from degan.training import build
-from degan.training.learner import GradientLearner
-from degan.training.task import has_classes, loss_of, on_device
+from degan.training.learner.gradient_learner import GradientLearner
+from degan.training.tasks.task import has_classes, loss_of, on_device
 from degan.utils.seeds import spawn_seed
 
 # Per worker; each member is paired with one held-out sample.

@@ -17,7 +17,7 @@ from degan.features.attack.evidence import Evidence, fit_scores
 from degan.features.attack.measures import membership
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.findings import AttackFinding
-from degan.training.learner import GradientLearner
+from degan.training.learner.gradient_learner import GradientLearner
 
 SHADOW_MODELS, EPOCHS = 8, 30
 

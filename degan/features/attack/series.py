@@ -16,7 +16,7 @@ from torch.nn import functional as F
 from degan.features.attack.evidence import Evidence
 from degan.features.attack.measures import Trial, membership, rank_scores
 from degan.storage.runs.findings import AttackFinding
-from degan.training.random_generators import seeded
+from degan.training.device.random_generators import seeded
 from degan.utils.device_backend import without_capture_check
 from degan.utils.seeds import spawn_seed
 

@@ -18,7 +18,7 @@ from degan.features.cellular.coevolution.population import Individual
 from degan.metrics import frechet
 from degan.metrics.evaluate import Evaluator
 from degan.settings.schema.modes.cellular import Cellular
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from degan.utils.seeds import spawn_seed
 from peers.codecs.base import as_bytes
 from peers.codecs.checksum import checksum

@@ -25,8 +25,8 @@ from degan.features.cellular.coevolution.population import (
 from degan.features.cellular.coevolution.search import Loss, estimate_gradient, mutate
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular, Es, Mutation
-from degan.training import names
-from degan.training.protocol import Learner, Vectors
+from degan.training.learner.protocol import Learner, Vectors
+from degan.training.optim import names
 from degan.utils.seeds import spawn_seed
 
 

@@ -28,8 +28,8 @@ from degan.metrics.evaluate import Evaluator
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.runs.recordings import Recorder
-from degan.training import names
-from degan.training.protocol import Learner, stepped
+from degan.training.learner.protocol import Learner, stepped
+from degan.training.optim import names
 from degan.utils.cache import locked
 from peers.bus.interface import Bus
 from peers.graphs.graph import Graph, lattice

@@ -12,9 +12,9 @@ import torch
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
-from degan.training.gan_pair import GanPair
-from degan.training.names import AVERAGE
-from degan.training.schedule import share
+from degan.training.gan.gan_pair import GanPair
+from degan.training.optim.names import AVERAGE
+from degan.training.optim.schedule import share
 
 RANDOM_PREFIX = "random."
 

@@ -39,7 +39,7 @@ def main(argv: list[str]) -> int:
     from degan.settings.loading import FILE
     from degan.settings.schema.modes.one_shot import OneShot
     from degan.training.build import of_source
-    from degan.training.device import take_device
+    from degan.training.device.choice import take_device
 
     run = arguments.run
     if not (run / FILE).is_file():

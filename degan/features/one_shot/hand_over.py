@@ -4,7 +4,7 @@ from degan.core.job.hand_over import HandOver
 from degan.features.one_shot import student
 from degan.storage.artifacts.rebuilding import load_student
 from degan.storage.runs.provenance import RESULT
-from degan.training.names import CLASSIFIER
+from degan.training.optim.names import CLASSIFIER
 from peers.bus.interface import Bus
 
 

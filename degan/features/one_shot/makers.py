@@ -18,7 +18,7 @@ from degan.features.one_shot.losses import disagreement, total_variation
 from degan.features.one_shot.teachers import Teacher, logits_of
 from degan.models.classifiers import fuse_batch_norm
 from degan.settings.schema.modes.one_shot import Cycle, Inversion, OneShot
-from degan.training.precision import grad_scaler
+from degan.training.device.precision import grad_scaler
 from degan.utils.allocator import reuse_large_blocks
 from degan.utils.device_backend import without_capture_check
 from degan.utils.seeds import spawn_seed

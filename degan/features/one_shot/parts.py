@@ -6,9 +6,9 @@ from degan.features.one_shot.teachers import NETWORK, generator_settings
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.one_shot import AtTheEnd
-from degan.training.gan_pair import GanPair
-from degan.training.names import AVERAGE, BUFFERS
-from degan.training.protocol import Learner
+from degan.training.gan.gan_pair import GanPair
+from degan.training.learner.protocol import Learner
+from degan.training.optim.names import AVERAGE, BUFFERS
 
 
 def build_gan(settings: Experiment, learner: Learner, worker: int) -> GanPair | None:

@@ -24,9 +24,9 @@ from degan.features.one_shot.stages import Stages, read_bundles
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.training import names
-from degan.training.names import AVERAGE
-from degan.training.protocol import Learner, SteppedLearner
+from degan.training.learner.protocol import Learner, SteppedLearner
+from degan.training.optim import names
+from degan.training.optim.names import AVERAGE
 from degan.utils.command_names import resume_option
 from peers.bus.interface import Bus
 

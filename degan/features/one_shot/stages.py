@@ -38,8 +38,8 @@ from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import Inversion, OneShot
 from degan.storage.artifacts.image_grids import save_png
-from degan.training import device_memory
-from degan.training.protocol import Learner
+from degan.training.device import device_memory
+from degan.training.learner.protocol import Learner
 from degan.utils.atomic import write_atomically
 
 RESULTS = "results.json"

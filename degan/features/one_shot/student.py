@@ -27,9 +27,9 @@ from degan.models.evaluating import evaluating
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.storage.artifacts.rebuilding import STUDENT
-from degan.training.precision import dtype_of, grad_scaler
-from degan.training.random_generators import seeded
-from degan.training.transfers import to_device
+from degan.training.device.precision import dtype_of, grad_scaler
+from degan.training.device.random_generators import seeded
+from degan.training.device.transfers import to_device
 from degan.utils.atomic import write_atomically
 from degan.utils.device_backend import in_image_format
 from degan.utils.seeds import spawn_seed

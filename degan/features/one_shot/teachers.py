@@ -13,10 +13,10 @@ from degan.models import classifiers
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Dcgan, Mlp
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.training.flat import Flat
-from degan.training.names import AVERAGE, BUFFERS
-from degan.training.precision import autocast, dtype_of
-from degan.training.random_generators import seeded
+from degan.training.device.precision import autocast, dtype_of
+from degan.training.device.random_generators import seeded
+from degan.training.learner.flat import Flat
+from degan.training.optim.names import AVERAGE, BUFFERS
 from degan.utils.device_backend import in_image_format, without_capture_check
 from degan.utils.seeds import spawn_seed
 

@@ -34,9 +34,9 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import PrivateGenerator
 from degan.storage.runs import contributors
 from degan.storage.runs.provenance import training_seats
-from degan.training import names
-from degan.training.names import CLASSIFIER, GENERATOR
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
+from degan.training.optim import names
+from degan.training.optim.names import CLASSIFIER, GENERATOR
 from degan.utils.command_names import resume_option
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec

@@ -20,7 +20,7 @@ import safetensors.torch
 
 from degan.errors import UsageError, os_errors
 from degan.features.script.live_objects import loaded_class
-from degan.training import state_tree
+from degan.training.tasks import state_tree
 from degan.utils.atomic import atomic_folder, restore_backups, write_atomically
 from degan.utils.paths import LEDGER_VARIABLE, ledger_folder
 

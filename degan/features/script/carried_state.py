@@ -26,7 +26,7 @@ from degan.features.script.peer_schedules import PeerSchedules
 from degan.features.script.schedules import Schedules, unwrap_scheduler
 from degan.features.script.tensors import ScriptTensors, Tensors
 from degan.storage.artifacts.tensor_file import file_blocks
-from degan.training import state_tree
+from degan.training.tasks import state_tree
 
 # The limit is so many copies of the shared parameters (AMSGrad has three), plus room for all that is small.
 MAX_COPIES, SPARE_BYTES = 4, 2**24
@@ -55,7 +55,7 @@ def carried_objects(carry: Sequence[Any], kept: Sequence[Any]) -> list[int]:
 
 
 class CarriedState:
-    """One process's side; see `degan.training.protocol.Carried`.
+    """One process's side; see `degan.training.learner.protocol.Carried`.
 
     Args:
         carry, kept: as for `carried_objects`.

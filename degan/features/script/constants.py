@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from degan.features.script.tensors import ScriptTensors
-from degan.training.frozen import digest_of
+from degan.training.learner.frozen import digest_of
 from peers.wording import names
 
 # The digests, and the answers to all sites' blinded ones, must fit a message. So several buffers may have one together.

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 
 from degan.errors import UsageError
-from degan.training import state_tree
-from degan.training.random_generators import Generator, generators_of, swap_states
+from degan.training.device.random_generators import Generator, generators_of, swap_states
+from degan.training.tasks import state_tree
 
 # The tensors of each object, by its index in `keep`; the global random generators' tensors come last.
 Kept = list[dict[str, torch.Tensor]]

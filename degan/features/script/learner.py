@@ -22,10 +22,10 @@ from degan.errors import UsageError
 from degan.features.script.average_updates import AverageUpdates
 from degan.features.script.split_vector import DTYPES, SplitVector
 from degan.features.script.tensors import Layout, ScriptTensors, SharedTensor, Tensors
-from degan.training.buffers import places_of
-from degan.training.names import BUFFERS, CLASSIFIER
-from degan.training.protocol import Counters, Learner, LeftError, OwnPass, Place, Section, State, Vectors
-from degan.training.transfers import assign, fetch_scalars
+from degan.training.device.transfers import assign, fetch_scalars
+from degan.training.learner.buffers import places_of
+from degan.training.learner.protocol import Counters, Learner, LeftError, OwnPass, Place, Section, State, Vectors
+from degan.training.optim.names import BUFFERS, CLASSIFIER
 from peers.types import Slice
 
 STATISTICS = f"{CLASSIFIER}.{BUFFERS}"

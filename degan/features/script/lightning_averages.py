@@ -12,7 +12,7 @@ import torch
 from degan.features.script.lightning_callbacks import EMA, SWA, ema_checkpoint, is_a
 from degan.features.script.passes import copy_of
 from degan.features.script.tensors import Tensors
-from degan.training.transfers import assign
+from degan.training.device.transfers import assign
 
 
 @torch.no_grad()

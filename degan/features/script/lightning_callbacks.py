@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from degan import user_code
-from degan.training import state_tree
+from degan.training.tasks import state_tree
 
 EMA, SWA, FINETUNING = "WeightAveraging", "StochasticWeightAveraging", "BaseFinetuning"
 # Lightning calls these after the module's own `on_train_epoch_end`.

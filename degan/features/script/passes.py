@@ -13,7 +13,7 @@ from degan.features.script import rounds
 from degan.features.script.lone_ranks import LoneRounds
 from degan.features.script.loop import Rounds
 from degan.features.script.tensors import Tensors
-from degan.training.transfers import assign
+from degan.training.device.transfers import assign
 
 
 class Declared(NamedTuple):

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import torch
 
-from degan.training import state_tree
+from degan.training.tasks import state_tree
 
 # A larger state is not sent.
 MAX_STATE_BYTES = 2**14
@@ -19,7 +19,7 @@ class PeerSchedule(msgspec.Struct, frozen=True):
     Attributes:
         kind: the name of its class.
         position: its count of steps, if it has one.
-        state: its `state_dict`, as the text of `degan.training.state_tree`; "" unless that is needed.
+        state: its `state_dict`, as the text of `degan.training.tasks.state_tree`; "" unless that is needed.
         rates: for each parameter group, the first learning rate and the current one.
     """
 

@@ -19,8 +19,8 @@ from degan.features.script.kept_state import Kept
 from degan.features.script.tensors import Tensors
 from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.storage.artifacts.tensor_file import tensor_bytes
-from degan.training import state_tree
-from degan.training.transfers import assign
+from degan.training.device.transfers import assign
+from degan.training.tasks import state_tree
 
 
 def rank() -> int:
@@ -45,7 +45,7 @@ class Ranks:
         self._group: Any = dist.new_group(backend="gloo", timeout=timeout) if self.count > 1 else None
 
     def tell(self, tree: Any = None, source: int = 0) -> Any:
-        """Broadcast a value that `degan.training.state_tree` can serialise."""
+        """Broadcast a value that `degan.training.tasks.state_tree` can serialise."""
         if self.count == 1:
             return tree
         is_source = self.rank == source

@@ -47,7 +47,7 @@ from degan.features.script.turns import Finished, Stopped, ToScript, Train, Trai
 from degan.features.script.weight_history import WeightHistory
 from degan.outgoing.fields import UPDATES
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.transfers import assign
+from degan.training.device.transfers import assign
 
 TRAIN, FINISH, STOP, GATHER = "train", "finish", "stop", "gather"
 # After a longer pass, an interim checkpoint may need the buffers and EMAs while the script trains.

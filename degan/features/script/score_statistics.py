@@ -27,8 +27,8 @@ from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases, PerCase, Rows, WholeSet, nanmean
 from degan.metrics.task_evaluator import predictions_from_logits
 from degan.storage.runs.metrics import VALIDATION, Better, custom_name, kind_of
-from degan.training.task import is_stateful
-from degan.training.transfers import to_host
+from degan.training.device.transfers import to_host
+from degan.training.tasks.task import is_stateful
 from degan.utils.atomic import write_atomically
 from degan.utils.signatures import signature_of
 

@@ -24,8 +24,8 @@ from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.artifacts.steps import read_step
 from degan.storage.runs import model_names, provenance
 from degan.storage.runs.model_names import Name
-from degan.training.frozen import digest_of
-from degan.training.names import CLASSIFIER
+from degan.training.learner.frozen import digest_of
+from degan.training.optim.names import CLASSIFIER
 from degan.utils.atomic import write_atomically
 
 log = logging.getLogger(__name__)

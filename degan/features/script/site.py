@@ -46,7 +46,7 @@ from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.script import with_seconds, with_single_steps, with_steps
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.tensor_file import write_tensors
-from degan.training.protocol import LeftError
+from degan.training.learner.protocol import LeftError
 from degan.utils.atomic import write_atomically
 from degan.utils.rank import IN_TASK
 from peers import activity

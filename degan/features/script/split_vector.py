@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 import torch
 
-from degan.training.codecs import as_tensor
-from degan.training.transfers import assign, fetch_scalars, has_streams, uses_default_stream
+from degan.training.device.transfers import assign, fetch_scalars, has_streams, uses_default_stream
+from degan.training.learner.codecs import as_tensor
 from peers.rules.remote import Remote
 from peers.types import Slice
 

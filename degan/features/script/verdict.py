@@ -34,7 +34,7 @@ from degan.storage.artifacts.checkpoints import MODEL, Checkpoints
 from degan.storage.runs.folder import OUT, WITHOUT_PEERS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_finite
-from degan.training import device_memory
+from degan.training.device import device_memory
 from degan.utils.logs import EVENTS
 from degan.utils.sweeper import removed_if_killed
 

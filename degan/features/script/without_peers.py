@@ -35,7 +35,7 @@ from degan.features.script.site import StopScript
 from degan.features.script.tensors import Networks, Tensors
 from degan.features.verdict import personal
 from degan.features.verdict.records import ALONE
-from degan.training.transfers import assign
+from degan.training.device.transfers import assign
 from degan.utils.atomic import write_atomically
 
 Name = Literal["alone", "personal"]

@@ -30,8 +30,8 @@ from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, Checkpoint
 from degan.storage.artifacts.learner_state import strip_prefix
 from degan.storage.runs.environment import usable_cores
 from degan.storage.runs.folder import FORKED_KEY
-from degan.training.device import name_of
-from degan.training.names import CLASSIFIER
+from degan.training.device.choice import name_of
+from degan.training.optim.names import CLASSIFIER
 from peers.bus.interface import Bus
 from peers.untrained import UntrainedCopies
 

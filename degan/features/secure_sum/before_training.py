@@ -18,7 +18,7 @@ from degan.errors import UsageError
 from degan.features.secure_sum import masks
 from degan.features.secure_sum.masks import Card, Mask, sha256
 from degan.features.secure_sum.sites import Sites
-from degan.training.total import Summed, Total, digest_of
+from degan.training.learner.total import Summed, Total, digest_of
 from peers.board import Board
 from peers.bus.interface import Bus
 from peers.bus.states import state_layout

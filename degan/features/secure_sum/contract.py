@@ -9,7 +9,7 @@ from degan.algorithms import Algorithm, OnRounds, Received, Vectors
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
-from degan.training import names
+from degan.training.optim import names
 from degan.utils.integer_vectors import unpack_integers
 
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from degan.algorithms import Vectors
 from degan.settings.schema.privacy import Privacy
-from degan.training import names
+from degan.training.optim import names
 from degan.utils.integer_vectors import NAME, unpack_integers
 
 # The number of values that are converted or masked at once; a block stays in the CPU cache.

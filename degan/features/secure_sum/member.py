@@ -12,7 +12,7 @@ from degan.features.secure_sum.fixed_point import FixedPoint, RangeError, Update
 from degan.features.secure_sum.masks import Attempt, Keyring, Masker, RefusedError, sha256
 from degan.features.secure_sum.sites import NOISE, SharedNoise
 from degan.features.secure_sum.vectors import SecureVectors
-from degan.training import names
+from degan.training.optim import names
 from peers import activity, timesheet
 from peers.rounds.rounds import term_of
 from peers.types import PeerMessage

@@ -22,8 +22,8 @@ from degan.features.secure_sum.sites import NOISE, SharedNoise, Sites, peer_info
 from degan.features.secure_sum.vectors import SecureVectors, buffer_counters
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
-from degan.training.codecs import build_codec
-from degan.training.protocol import Learner
+from degan.training.learner.codecs import build_codec
+from degan.training.learner.protocol import Learner
 from peers.codecs.base import Codec
 
 

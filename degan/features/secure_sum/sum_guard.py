@@ -16,7 +16,7 @@ from degan.features.secure_sum.differences import ANY_CLASS, UNKNOWN, Contributi
 from degan.features.secure_sum.masks import BeforeMask
 from degan.features.secure_sum.sum_record import HeldError, SumRecord
 from degan.storage.runs.provenance import seats_of
-from degan.training.total import digest_of
+from degan.training.learner.total import digest_of
 from degan.utils import service_terms
 from degan.utils.atomic import write_atomically
 

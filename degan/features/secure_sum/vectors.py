@@ -19,8 +19,8 @@ from degan.core.runtime.rounds.shared_vectors import SharedVectors
 from degan.core.runtime.training import Training
 from degan.features.secure_sum.aggregator import SecureAggregator
 from degan.features.secure_sum.masks import sha256
-from degan.training import names
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
+from degan.training.optim import names
 from peers.bus.states import Vectors
 from peers.codecs.base import as_bytes
 from peers.types import PeerMessage

@@ -8,7 +8,7 @@ from degan.core.runtime.final_model import BOARD, DECODE_ERRORS, OfferedModel, b
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.provenance import FinishMark, Vote
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from peers.bus.interface import Bus
 from peers.bus.states import Vectors, read_state, state_layout
 from peers.errors import MessageError

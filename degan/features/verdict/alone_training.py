@@ -21,11 +21,12 @@ from degan.models import spectral
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.optional import optional_settings
-from degan.training import build, initial_weights
-from degan.training.learner import GradientLearner
-from degan.training.names import CLASSIFIER
-from degan.training.random_generators import WorkerRandomState, seeded
-from degan.training.schedule import share
+from degan.training import build
+from degan.training.device.random_generators import WorkerRandomState, seeded
+from degan.training.init import initial_weights
+from degan.training.learner.gradient_learner import GradientLearner
+from degan.training.optim.names import CLASSIFIER
+from degan.training.optim.schedule import share
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
 # The lone model is validated whenever the run is, and at least this many times.

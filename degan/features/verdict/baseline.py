@@ -37,8 +37,8 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.rebuilding import load_student
 from degan.storage.runs import attendance
 from degan.storage.runs.records import as_finite
-from degan.training import summed
-from degan.training.names import CLASSIFIER
+from degan.training.optim.names import CLASSIFIER
+from degan.training.tasks import summed
 
 # The small classifier's accuracy varies by percentage points between seeds, so each side is trained several times.
 NUM_SEEDS = 3

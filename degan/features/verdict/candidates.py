@@ -33,8 +33,8 @@ from degan.features.verdict.records import ALONE, Personal
 from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
 from degan.metrics.task_evaluator import Model
-from degan.training import summed
-from degan.training.names import CLASSIFIER
+from degan.training.optim.names import CLASSIFIER
+from degan.training.tasks import summed
 from degan.utils.seeds import spawn_seed
 
 PEER_BLEND_WEIGHTS = 0.01, 0.1, 0.3

@@ -15,7 +15,7 @@ from degan.metrics.evaluators import conditional_generator
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.evaluating import evaluating
 from degan.storage.runs import choice
-from degan.training.names import CLASSIFIER
+from degan.training.optim.names import CLASSIFIER
 
 
 class VerdictHook(WorkerHook):

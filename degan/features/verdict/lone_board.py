@@ -17,7 +17,7 @@ from degan.core.runtime.connect import BRIEF_TIMEOUT_S, agreed_values, fingerpri
 from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.provenance import LONE_MODEL, LONE_STATE
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from peers.board import Board, Wait
 from peers.bus.interface import Bus
 from peers.bus.states import state_layout

@@ -25,8 +25,8 @@ from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.storage.runs import metrics, provenance
 from degan.storage.runs.values import MAX_MAGNITUDE
 from degan.training import build
-from degan.training.names import CLASSIFIER
-from degan.training.protocol import SteppedLearner
+from degan.training.learner.protocol import SteppedLearner
+from degan.training.optim.names import CLASSIFIER
 from peers.bus.interface import Bus
 from peers.errors import PeersError
 

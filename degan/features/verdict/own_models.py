@@ -12,8 +12,8 @@ import torch
 from safetensors import safe_open
 
 from degan.storage.artifacts.checkpoints import MODEL, Checkpoint, Checkpoints, read_manifest
-from degan.training.names import network_of
-from degan.training.protocol import State
+from degan.training.learner.protocol import State
+from degan.training.optim.names import network_of
 
 LocalModelName = Literal["alone", "personal"]
 # Keys in a checkpoint's values: the checksum of the final weights, and the candidate chosen as the personal model.

@@ -47,8 +47,8 @@ from degan.storage.runs.lines import read_object
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
 from degan.storage.runs.provenance import MODEL_ONLY_KEY, undigested
 from degan.storage.runs.ranking import Rank
-from degan.training.frozen import digest_of, frozen_parameters
-from degan.training.names import CLASSIFIER
+from degan.training.learner.frozen import digest_of, frozen_parameters
+from degan.training.optim.names import CLASSIFIER
 from degan.utils.advancing import advance, reported_to
 from degan.utils.atomic import atomic_folder, restore_backups, write_atomically
 from degan.utils.console import format_os_error

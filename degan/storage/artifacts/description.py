@@ -33,8 +33,8 @@ from degan.settings.schema.models import AnyOwn
 from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.model_names import Name
 from degan.storage.runs.provenance import RunUnit
-from degan.training import class_digest
-from degan.training.random_generators import seeded
+from degan.training.device.random_generators import seeded
+from degan.training.init import class_digest
 from degan.utils.index_checks import checked_indices
 
 # The key in a file's metadata.

@@ -8,7 +8,7 @@ import torch
 from PIL import Image
 from torch.nn import functional as F
 
-from degan.training.transfers import to_host
+from degan.training.device.transfers import to_host
 from degan.utils.atomic import write_atomically
 
 MIN_TILE_PIXELS = 56  # small images are magnified to at least this; a 28 x 28 digit becomes 56 x 56

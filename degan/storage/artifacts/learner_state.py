@@ -4,16 +4,16 @@ The one place that converts between a learner's vectors and the names in a check
 
     model.safetensors      NETWORK.TENSOR: parameters and buffers of every network, including the EMA
     optimiser.safetensors  NETWORK.exp_avg, NETWORK.exp_avg_sq, the same for NETWORK.local, random.GENERATOR;
-                           custom.*: the state of the user's optimiser, flattened by `degan.training.state_tree`
+                           custom.*: the state of the user's optimiser, flattened by `degan.training.tasks.state_tree`
 
-The network of a custom task is saved without its frozen parameters; see `degan.training.frozen`.
+The network of a custom task is saved without its frozen parameters; see `degan.training.learner.frozen`.
 """
 
 import torch
 
 from degan import user_code
-from degan.training.names import CLASSIFIER, CUSTOM_STATE, is_moment
-from degan.training.protocol import Counters, Learner, State
+from degan.training.learner.protocol import Counters, Learner, State
+from degan.training.optim.names import CLASSIFIER, CUSTOM_STATE, is_moment
 
 RANDOM_PREFIX, CUSTOM_PREFIX = "random.", "custom."
 

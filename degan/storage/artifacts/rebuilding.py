@@ -21,11 +21,11 @@ from degan.storage.artifacts import model_file
 from degan.storage.artifacts.checkpoints import Checkpoint
 from degan.storage.artifacts.description import Description
 from degan.storage.artifacts.learner_state import load_tensors, strip_prefix
-from degan.training import device_memory
-from degan.training.names import CLASSIFIER
-from degan.training.protocol import State
-from degan.training.random_generators import seeded
-from degan.training.transfers import to_device
+from degan.training.device import device_memory
+from degan.training.device.random_generators import seeded
+from degan.training.device.transfers import to_device
+from degan.training.learner.protocol import State
+from degan.training.optim.names import CLASSIFIER
 from degan.utils.seeds import spawn_seed
 
 # In the folder of a one-shot worker: its student after the best epoch.

@@ -15,8 +15,8 @@ from degan.datasets import dataset, load
 from degan.errors import DataError, SettingsError
 from degan.planning.data_survey import inspect_data
 from degan.planning.inputs import Options
-from degan.prediction.samples import Preprocessor
 from degan.settings.schema.data import Data
+from degan.trained.prediction.samples import Preprocessor
 from degan.trained.saved import Saved
 from tests.golden.runs import live
 from tests.support.pictures import everything, folder_of, found_in, make, save, save_dicom

@@ -9,7 +9,7 @@ from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.datasets import load
 from degan.errors import UsageError
-from degan.training.encoder import Encoder
+from degan.training.gan.encoder import Encoder
 
 
 def shard_of(flips):

@@ -16,9 +16,9 @@ from degan.core.runtime.rounds.runner import RoundsRunner
 from degan.data.base import Batch
 from degan.settings.graph import graph_of
 from degan.settings.schema.experiment import Experiment
-from degan.training.gan_pair import GanPair
-from degan.training.schedule import share
-from degan.training.task_learner import TaskLearner
+from degan.training.gan.gan_pair import GanPair
+from degan.training.optim.schedule import share
+from degan.training.tasks.task_learner import TaskLearner
 from tests.support.averages import memory_bus
 from tests.support.classifiers import BATCH, CLASSES, KINDS, SHAPE, new_classifier
 from tests.support.fleets import close, in_threads, meet_at_sync_points

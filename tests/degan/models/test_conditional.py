@@ -10,8 +10,8 @@ import degan.settings
 from degan import models
 from degan.core.runtime.rivals import Rivals
 from degan.data.base import Batch
-from degan.training.gan_pair import GanPair
-from degan.training.names import DISCRIMINATOR, GENERATOR
+from degan.training.gan.gan_pair import GanPair
+from degan.training.optim.names import DISCRIMINATOR, GENERATOR
 from tests.support.leaves import SMALLEST
 
 SHAPE = (1, 4, 4)
@@ -83,5 +83,5 @@ def test_a_sample_has_the_same_class_however_many_go_through_at_once(monkeypatch
     pair = GanPair(settings_of(), (1, 8, 8), 0, torch.device("cpu"), classes=5)
     latents = torch.randn(12, pair.latent)
     together = pair.sample(latents)
-    monkeypatch.setattr("degan.training.gan_pair.batch_size_for", lambda most, shape: 4)
+    monkeypatch.setattr("degan.training.gan.gan_pair.batch_size_for", lambda most, shape: 4)
     torch.testing.assert_close(pair.sample(latents), together)

@@ -23,11 +23,11 @@ from degan.models import fast_ops, pretrained, projected, spectral
 from degan.models.features.resnet import CHANNELS
 from degan.models.projection import MAPS, Projection
 from degan.settings.schema.models import OwnModel
-from degan.training.adversarial import Samples
 from degan.training.build import build
-from degan.training.gan_losses import Side
-from degan.training.gan_pair import GanPair
-from degan.training.random_generators import seeded
+from degan.training.device.random_generators import seeded
+from degan.training.gan.adversarial import Samples
+from degan.training.gan.gan_losses import Side
+from degan.training.gan.gan_pair import GanPair
 from tests.golden.runs import live
 from tests.support.pretrained import RANDOM, random_resnet
 

@@ -10,8 +10,8 @@ import torch
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.errors import SettingsError
-from degan.training import names
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
+from degan.training.optim import names
 from tests.support.federations import SHAPE, Fleet, experiment, stream
 from tests.support.fleets import memory_buses
 

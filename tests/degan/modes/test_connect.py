@@ -14,7 +14,7 @@ from degan.core.runtime.context import Context
 from degan.core.runtime.requirements import Requirements
 from degan.errors import UsageError
 from degan.settings.schema import bus as schema_bus
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from peers import types as peer_types
 from peers.bus.redis.tls import Access
 from peers.chaos.faulty_bus import FaultyBus

@@ -12,7 +12,7 @@ import degan.settings
 from degan.core.runtime.rounds import selection
 from degan.core.runtime.rounds.peer_fields import valid_peer_info
 from degan.core.runtime.rounds.runner import stragglers
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError, StalledError
 from tests.support.federations import BATCH, SHAPE, Fleet, assert_same_model, experiment, peer_info, stream

@@ -15,7 +15,7 @@ from degan.data.base import Batch
 from degan.datasets import dataset
 from degan.errors import SettingsError
 from degan.training import build
-from degan.training.guard import NonFiniteGuard
+from degan.training.learner.guard import NonFiniteGuard
 from degan.worker.prepare import check_fit
 from tests.degan.features.arena.test_world import assert_equal_bits, simulated
 from tests.golden.runs import live, silent

@@ -13,7 +13,7 @@ from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.rounds import runner as rounds
 from degan.core.runtime.rounds import shared_vectors
 from degan.settings.schema.bus import Bus as BusSettings
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from degan.utils.signatures import signature_of
 from peers.errors import BusError
 from peers.membership import lifecycle

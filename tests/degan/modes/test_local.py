@@ -9,7 +9,7 @@ import torch
 import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
-from degan.training.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
+from degan.training.learner.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
 from tests.degan.training.test_step import experiment, new_pair, reals
 from tests.support.learner_views import counters_of, fill, tensors_of
 

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
-from degan.training.gan_pair import GanPair
-from degan.training.guard import NonFiniteGuard
-from degan.training.protocol import ALTERNATING_BY_TRIAL
+from degan.training.gan.gan_pair import GanPair
+from degan.training.learner.guard import NonFiniteGuard
+from degan.training.learner.protocol import ALTERNATING_BY_TRIAL
 from peers.vectors.partition import Schedule
 from tests.degan.modes.test_oracles import SHAPE, assert_equal, batches, experiment, final, memory_buses, train_fleet
 from tests.support.learner_views import unlabelled

@@ -11,7 +11,7 @@ import torch
 import degan.settings
 from degan.core.runtime.rounds.selection import CohortPolicy
 from degan.core.runtime.rounds.swaps import derangement
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from tests.support.fleets import memory_buses, redis_buses
 from tests.support.learner_views import counters_of, network_of
 from tests.support.multi_discriminators import BATCH, Fleet, assert_like, assert_same, by_hand, experiment, new_pair

@@ -10,7 +10,7 @@ import degan.settings
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from tests.support.fleets import in_threads
 from tests.support.learner_views import unlabelled
 from tests.support.tiers import release_except

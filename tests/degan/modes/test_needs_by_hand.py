@@ -8,7 +8,7 @@ from degan import assemble
 from degan.core.runtime.requirements import Requirements, entry_bytes, float_bytes
 from degan.core.runtime.rounds.layout import leader_outbox_bytes
 from degan.settings.resuming import leaders_of
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from peers.codecs.registry import build
 from peers.rounds.layout import RoundLayout
 from tests.support.leaves import plain

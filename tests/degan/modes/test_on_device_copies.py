@@ -6,8 +6,8 @@ import torch
 
 import degan.settings
 from degan.core.runtime.training import Training
-from degan.training.gan_pair import GanPair
-from degan.training.task_learner import TaskLearner
+from degan.training.gan.gan_pair import GanPair
+from degan.training.tasks.task_learner import TaskLearner
 from peers.types import Slice
 from tests.degan.library import teams
 from tests.degan.modes import test_partial_exchange_mode as gan

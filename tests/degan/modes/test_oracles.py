@@ -7,7 +7,7 @@ import torch
 import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from tests.support.fleets import in_threads, memory_buses, redis_buses
 from tests.support.learner_views import tensors_of, unlabelled
 from tests.support.runners import new_runner

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import degan.settings
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from tests.support.fleets import in_threads, memory_buses
 from tests.support.learner_views import unlabelled
 from tests.support.runners import new_runner

@@ -10,7 +10,7 @@ import torch
 import degan.settings
 from degan.core.runtime.checkpoint_lag import checkpoint_lag, kept_checkpoints
 from degan.core.runtime.connect import agreed_values, fingerprint
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from peers.bus.states import post_state
 from peers.errors import BusError, LeaseExpiredError, MessageError, StalledError
 from tests.degan.modes.test_partial_exchange_mode import RATES, SHAPE, close, experiment

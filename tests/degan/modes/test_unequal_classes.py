@@ -24,8 +24,8 @@ from degan.models.conditional import ConditionalGenerator
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.lines import read_lines
 from degan.trained.saved import Saved
-from degan.training.encoder import Encoder
-from degan.training.gan_pair import GanPair
+from degan.training.gan.encoder import Encoder
+from degan.training.gan.gan_pair import GanPair
 from degan.worker.prepare import check_fit
 from launch.__main__ import main as launch
 from tests.degan.features.arena.test_world import assert_equal_bits, simulated

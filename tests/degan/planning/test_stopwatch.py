@@ -6,7 +6,7 @@ import torch
 import degan.settings
 from degan.datasets import load
 from degan.planning import stopwatch
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from tests.support.devices import on_device
 
 SMALL = "model={name: mlp, latent: 4, hidden: 8, image_size: 8}", "data={name: digits, batch_size: 4}"

@@ -109,7 +109,7 @@ def test_the_machine_has_the_devices_that_the_run_will_use(monkeypatch, kind, op
     monkeypatch.setattr("degan.utils.device_backend.kind", lambda: kind)
     monkeypatch.setattr("degan.utils.device_backend.usable", lambda: 4)
     monkeypatch.setattr("degan.utils.device_backend.free_bytes", lambda device: 2**30)
-    monkeypatch.setattr("degan.training.device.make_current", lambda device: None)
+    monkeypatch.setattr("degan.training.device.choice.make_current", lambda device: None)
     machine = inspect_machine(Options(name="a", data={}, device=option))
     assert bool(machine.shard_bytes) == bool(machine.gpus)
     assert (machine.device, machine.gpus, machine.unused_device) == expected

@@ -14,7 +14,7 @@ from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.context import Context
 from degan.storage.runs.folder import Run
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from peers.errors import DisagreementError
 from tests.degan.settings.test_settings_compared import PRIVATE
 from tests.degan.settings.test_settings_ranges import KINDS, USUAL

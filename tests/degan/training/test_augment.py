@@ -4,7 +4,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from degan.training.augment import augment
+from degan.training.gan.augment import augment
 
 SIDE = 16
 POLICIES = "color", "translation", "cutout", "shift"

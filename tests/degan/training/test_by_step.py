@@ -14,7 +14,7 @@ from degan.errors import SettingsError
 from degan.settings import dotted
 from degan.storage.artifacts import learner_state
 from degan.training import build
-from degan.training.augment import ADAPTATION_RATE, AdaptiveAugmentation
+from degan.training.gan.augment import ADAPTATION_RATE, AdaptiveAugmentation
 from tests.golden.runs import live
 from tests.support.devices import counted, on_device
 from tests.support.pretrained import RANDOM, random_resnet

@@ -15,8 +15,10 @@ from degan.data.base import Batch, ImageSource
 from degan.data.shard import Shard
 from degan.models.projected import ProjectedDiscriminator
 from degan.settings import dotted
-from degan.training import build, capture, frechet_loss, gan_pair
-from degan.training.loader import Loader
+from degan.training import build
+from degan.training.device import capture
+from degan.training.gan import frechet_loss, gan_pair
+from degan.training.loading.loader import Loader
 from degan.utils import device_backend
 from peers.types import Slice
 from tests.golden import cases, runs

@@ -8,9 +8,9 @@ from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.rebuilding import rebuild
-from degan.training import class_means
-from degan.training.class_means import ClassMeans
-from degan.training.gan_pair import GanPair
+from degan.training.gan import class_means
+from degan.training.gan.class_means import ClassMeans
+from degan.training.gan.gan_pair import GanPair
 from tests.degan.modes.test_unequal_classes import CPU, RECIPE, experiment
 
 LIKE = torch.zeros(2, 1, 16, 16)

@@ -10,7 +10,7 @@ from degan import user_code
 from degan.errors import UsageError
 from degan.storage.runs.named_classes import as_metadata
 from degan.training.build import build
-from degan.training.class_weights import earlier_labels
+from degan.training.init.class_weights import earlier_labels
 from tests.support.learner_views import tensors_of
 from tests.support.outputs import outputs_of
 

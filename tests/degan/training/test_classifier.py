@@ -9,9 +9,9 @@ from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.data.base import Batch
 from degan.training import build
-from degan.training.gan_pair import GanPair
-from degan.training.guard import NonFiniteGuard
-from degan.training.task_learner import TaskLearner
+from degan.training.gan.gan_pair import GanPair
+from degan.training.learner.guard import NonFiniteGuard
+from degan.training.tasks.task_learner import TaskLearner
 from degan.utils import memory
 from tests.degan.training.test_step import experiment as of_gan
 from tests.support.classifiers import (

@@ -13,11 +13,11 @@ from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.models.class_mixture import ClassMixture, prepare_for_sampling
 from degan.models.colour import amplify_chroma
-from degan.training.accumulation import Batches
-from degan.training.augment import augment
-from degan.training.encoder import Encoder
-from degan.training.gan_pair import GanPair
-from degan.training.names import AVERAGE
+from degan.training.gan.augment import augment
+from degan.training.gan.encoder import Encoder
+from degan.training.gan.gan_pair import GanPair
+from degan.training.learner.accumulation import Batches
+from degan.training.optim.names import AVERAGE
 from tests.support import plain_gan
 from tests.support.plain_gan import LATENT, flat, input_gradients, seed_of
 from tests.support.pretrained import RANDOM, random_resnet

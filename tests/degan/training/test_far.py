@@ -10,8 +10,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from degan.assemble import program_of
 from degan.core.runtime import training
 from degan.core.runtime.alone import AloneRunner
-from degan.training import flat
-from degan.training import learner as base
+from degan.training.learner import flat
+from degan.training.learner import gradient_learner as base
 from tests.degan.modes import test_oracles as oracles
 from tests.degan.training.test_step import DESCENT, experiment, new_pair, reals
 from tests.support.classifiers import experiment as of_classifier

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.utils import parametrizations, spectral_norm, weight_norm
 
 from degan.errors import UsageError
-from degan.training.flat import Flat, count_parameters, to_numpy
+from degan.training.learner.flat import Flat, count_parameters, to_numpy
 
 
 def module():

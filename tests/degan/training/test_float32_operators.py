@@ -4,7 +4,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from degan.training.precision import HALF_DTYPES, autocast
+from degan.training.device.precision import HALF_DTYPES, autocast
 
 CPU = torch.device("cpu")
 REFUSED = {

@@ -17,9 +17,10 @@ from degan.models.features.efficientnet import ARCHITECTURE, FrozenEfficientnet
 from degan.settings.dotted import with_values
 from degan.settings.schema.models import EFFICIENTNET
 from degan.storage.artifacts import learner_state
-from degan.training import build, frechet, frechet_loss
-from degan.training.frechet import RealSums, Running
-from degan.training.random_generators import CPU
+from degan.training import build
+from degan.training.device.random_generators import CPU
+from degan.training.gan import frechet, frechet_loss
+from degan.training.gan.frechet import RealSums, Running
 from tests.support.pretrained import RANDOM, need, random_resnet, small_efficientnet
 
 GROUPS = torch.arange(40) % 2

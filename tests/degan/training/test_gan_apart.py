@@ -8,7 +8,7 @@ from degan.assemble import program_of
 from degan.core.job.faults import FaultInjector
 from degan.core.runtime.stand_in import StandIn
 from degan.core.runtime.training import Training
-from degan.training.random_generators import WorkerRandomState
+from degan.training.device.random_generators import WorkerRandomState
 from peers.chaos.faults import Faults
 from tests.support import classifiers
 from tests.support.learner_views import tensors_of, unlabelled

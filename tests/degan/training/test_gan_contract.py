@@ -20,7 +20,8 @@ from degan.data.base import Batch
 from degan.errors import SettingsError, UsageError
 from degan.parsing import hook_names
 from degan.storage.artifacts import learner_state
-from degan.training import build, losses
+from degan.training import build
+from degan.training.gan import losses
 from degan.utils.seeds import spawn_seed
 
 SHAPE, LATENT, SIZE = (1, 4, 4), 3, 6

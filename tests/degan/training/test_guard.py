@@ -11,8 +11,8 @@ from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.connect import injected_attack
 from degan.core.runtime.partial_exchange.runner import ExchangeRunner
-from degan.training.gan_pair import GanPair
-from degan.training.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
+from degan.training.gan.gan_pair import GanPair
+from degan.training.learner.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
 from peers.chaos.attacks import Attack
 from peers.errors import SetupError
 from tests.degan.modes.test_oracles import SHAPE, assert_equal, batches, experiment, final, train_fleet

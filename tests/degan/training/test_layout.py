@@ -13,8 +13,8 @@ import degan
 import degan.settings
 from degan.data.base import Batch
 from degan.training import build
-from degan.training.layout import Layout
-from degan.training.random_generators import CPU
+from degan.training.device.layout import Layout
+from degan.training.device.random_generators import CPU
 
 SHAPES = st.lists(st.lists(st.integers(0, 5), max_size=3).map(tuple), max_size=7)
 

@@ -23,8 +23,8 @@ from degan.data.shard import Shard
 from degan.datasets import dataset
 from degan.errors import DataError, SettingsError
 from degan.settings.schema.data import Data
-from degan.training import loader
-from degan.training.loader import Loader
+from degan.training.loading import loader
+from degan.training.loading.loader import Loader
 from tests.support import tasks
 from tests.support.devices import assert_same, counted, on_device
 from tests.support.workers import DEADLINE_S

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from torch import nn
 
 from degan.settings.schema.models import Optimiser
-from degan.training.layout import Layout
-from degan.training.optimisers import optimiser_of
+from degan.training.device.layout import Layout
+from degan.training.optim.optimisers import optimiser_of
 
 ROOT = Path(__file__).resolve().parents[3]
 RATES = st.floats(1e-6, 1.0)
@@ -63,9 +63,9 @@ STEPS = """
 import sys
 import torch
 from degan.settings.schema.models import Optimiser
-from degan.training.gan_pair import GanPair
-from degan.training.layout import Layout
-from degan.training.optimisers import optimiser_of
+from degan.training.gan.gan_pair import GanPair
+from degan.training.device.layout import Layout
+from degan.training.optim.optimisers import optimiser_of
 for algorithm in ("adam", "sgd", "soap"):
     values = torch.nn.Parameter(torch.ones(3))
     values.grad = torch.ones(3)

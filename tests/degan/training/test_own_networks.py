@@ -27,7 +27,7 @@ from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.trained.saved import Saved
 from degan.training import build
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from tests.support.learner_views import tensors_of, unlabelled
 from tests.support.outputs import outputs_of
 from tests.support.torchscript import needs_torchscript

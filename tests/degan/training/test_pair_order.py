@@ -10,7 +10,7 @@ import torch
 
 from degan.core.runtime.split_step import SplitStep
 from degan.storage.artifacts import learner_state
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from tests.degan.training.test_step import experiment, new_pair
 from tests.support.learner_views import (
     average_of,

@@ -16,9 +16,9 @@ from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.features.one_shot.auxiliary_gan import AuxiliaryGan
 from degan.storage.artifacts import learner_state
-from degan.training import precision
-from degan.training.accumulation import Batches
-from degan.training.gan_pair import GanPair
+from degan.training.device import precision
+from degan.training.gan.gan_pair import GanPair
+from degan.training.learner.accumulation import Batches
 from tests.support import tasks
 
 SGD = {"algorithm": "sgd", "lr": 0.01}

@@ -5,7 +5,7 @@ import torch
 
 import degan.settings
 from degan.errors import UsageError
-from degan.training.device import pick_device, pick_for_command
+from degan.training.device.choice import pick_device, pick_for_command
 from tests.support.devices import pretend
 
 

@@ -5,7 +5,7 @@ import torch
 
 from degan.errors import UsageError
 from degan.settings.schema.models import Optimiser
-from degan.training.precision import dtype_of, has_bfloat16
+from degan.training.device.precision import dtype_of, has_bfloat16
 
 NEW, OLD = torch.device("cuda:0"), torch.device("cuda:1")
 

@@ -4,7 +4,7 @@ import threading
 
 import torch
 
-from degan.training.random_generators import WorkerRandomState, seeded
+from degan.training.device.random_generators import WorkerRandomState, seeded
 from tests.support.fleets import in_threads
 
 CPU = torch.device("cpu")

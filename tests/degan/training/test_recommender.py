@@ -7,7 +7,7 @@ import torch
 import degan.settings
 from degan.data.base import Batch
 from degan.training.build import build
-from degan.training.task_learner import TaskLearner
+from degan.training.tasks.task_learner import TaskLearner
 from tests.support.outputs import outputs_of
 
 CELLS = torch.tensor([[0.0, 1.0], [2.0, 1.0]])  # users 0 and 2 rate film 1

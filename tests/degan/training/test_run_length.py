@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 import degan.settings
-from degan.training import schedule
-from degan.training.run_length import RunLength, Spent
+from degan.training.optim import schedule
+from degan.training.optim.run_length import RunLength, Spent
 
 
 def settings_with(*overrides):

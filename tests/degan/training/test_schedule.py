@@ -3,7 +3,7 @@
 import pytest
 
 from degan.settings.schema.models import Optimiser
-from degan.training.schedule import share
+from degan.training.optim.schedule import share
 
 
 @pytest.mark.parametrize(

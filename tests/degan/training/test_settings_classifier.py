@@ -9,8 +9,8 @@ from torch import nn
 
 import degan.settings
 from degan.training.build import build
-from degan.training.optimisers import Adam, Descent
-from degan.training.task_learner import TaskLearner
+from degan.training.optim.optimisers import Adam, Descent
+from degan.training.tasks.task_learner import TaskLearner
 from tests.support.leaves import leaves, plain
 
 

@@ -16,9 +16,9 @@ from degan.core.runtime.split_step import SplitStep
 from degan.core.runtime.training import Training
 from degan.data.sharding import split
 from degan.errors import DataError
-from degan.training import losses
-from degan.training.gan_pair import GanPair
-from degan.training.optimisers import Descent
+from degan.training.gan import losses
+from degan.training.gan.gan_pair import GanPair
+from degan.training.optim.optimisers import Descent
 from tests.support.learner_views import unlabelled
 from tests.support.leaves import leaves, plain
 

@@ -10,9 +10,9 @@ from torch import nn
 import degan.settings
 from degan.errors import SettingsError
 from degan.settings.schema.models import Optimiser
-from degan.training.layout import Layout
-from degan.training.optimisers import Soap, optimiser_of
-from degan.training.preconditioner import COVARIANCE_DECAY, MAX_SIDE
+from degan.training.device.layout import Layout
+from degan.training.optim.optimisers import Soap, optimiser_of
+from degan.training.optim.preconditioner import COVARIANCE_DECAY, MAX_SIDE
 from launch.__main__ import main
 from tests.golden import cases, runs
 from tests.support.devices import counted, on_device

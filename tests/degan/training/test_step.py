@@ -17,7 +17,7 @@ from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.rivals import Rivals
 from degan.core.runtime.split_step import SplitStep
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from tests.support.fleets import in_threads, memory_buses
 from tests.support.learner_views import counters_of, unlabelled, vectors_of
 from tests.support.plain_gan import DCGAN, MLP, PlainGan, flat, loss_of_generator

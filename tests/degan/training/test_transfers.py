@@ -4,8 +4,8 @@ import pytest
 import torch
 
 import degan
-from degan.training import transfers
-from degan.training.moving import move_to_device
+from degan.training.device import transfers
+from degan.training.device.moving import move_to_device
 
 CPU, MPS = torch.device("cpu"), torch.device("mps:0")
 VALUES = [0.5, 1.0] * 5

@@ -16,8 +16,9 @@ from degan.errors import SettingsError
 from degan.settings import dotted, recipes
 from degan.settings.schema.models import Optimiser
 from degan.trained import export_formats
-from degan.training import build, schedule
-from degan.training.accumulation import Batches
+from degan.training import build
+from degan.training.learner.accumulation import Batches
+from degan.training.optim import schedule
 from tests.golden.runs import live
 from tests.support.pictures import make
 from tests.support.pretrained import RANDOM, random_resnet

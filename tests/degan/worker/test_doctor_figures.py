@@ -13,7 +13,7 @@ from degan.core.job.setup import Setup
 from degan.core.runtime.requirements import Requirements
 from degan.data.dataset_summary import DatasetSummary
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from degan.worker import doctor_checks
 from degan.worker.doctor_report import Section, as_text
 from peers.doctor.findings import FAIL, OK, WARN, Finding

@@ -24,7 +24,7 @@ from degan.core.runtime.context import Context
 from degan.core.runtime.split_step import SplitStep
 from degan.errors import UsageError
 from degan.storage.artifacts.checkpoints import MANIFEST, MODEL
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from degan.utils.rank import RANK_VARIABLES, size_warnings, worker_number
 from degan.worker import __main__ as worker_main
 from peers.chaos.faults import Faults

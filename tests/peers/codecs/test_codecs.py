@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from degan.training.codecs import torch_cast
+from degan.training.learner.codecs import torch_cast
 from peers.codecs.base import Codec
 from peers.codecs.checksum import checksum
 from peers.codecs.exact import RAW_CHUNK_BYTES

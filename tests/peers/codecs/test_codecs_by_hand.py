@@ -5,7 +5,7 @@ import struct
 import numpy as np
 import pytest
 
-from degan.training.codecs import torch_cast
+from degan.training.learner.codecs import torch_cast
 from peers.codecs.feedback import ErrorFeedback
 from peers.codecs.half import numpy_cast
 from peers.codecs.registry import build

@@ -35,10 +35,10 @@ from degan.errors import UsageError
 from degan.outgoing import fields as outgoing_fields
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs.lines import read_object
-from degan.training.codecs import build_codec
-from degan.training.learner import UNTRAINED_PREFIX
-from degan.training.names import BUFFERS, split
-from degan.training.protocol import stepped
+from degan.training.learner.codecs import build_codec
+from degan.training.learner.gradient_learner import UNTRAINED_PREFIX
+from degan.training.learner.protocol import stepped
+from degan.training.optim.names import BUFFERS, split
 from degan.utils.atomic import write_atomically
 from degan.utils.integer_vectors import holds_integers
 from peers import activity

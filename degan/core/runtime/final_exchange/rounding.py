@@ -10,7 +10,7 @@ from functools import cached_property
 
 import numpy as np
 
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from peers.codecs.base import Codec, round_trip
 from peers.codecs.registry import CODECS
 from peers.vectors.reduce import distance

@@ -31,9 +31,9 @@ from degan.metrics.copies import SourceCheck
 from degan.outgoing.generators import sends_generator
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
-from degan.training.codecs import build_codec
-from degan.training.names import AVERAGE, CLASSIFIER
-from degan.training.protocol import Learner, SteppedLearner, stepped
+from degan.training.learner.codecs import build_codec
+from degan.training.learner.protocol import Learner, SteppedLearner, stepped
+from degan.training.optim.names import AVERAGE, CLASSIFIER
 from peers.bus.interface import Bus
 from peers.errors import UnreachableError
 from peers.options import Options

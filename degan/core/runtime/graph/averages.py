@@ -28,8 +28,8 @@ from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip, Zip
 from degan.storage.runs.recordings import Recorder
-from degan.training.names import is_moment
-from degan.training.protocol import Counters, Learner
+from degan.training.learner.protocol import Counters, Learner
+from degan.training.optim.names import is_moment
 from degan.utils.integer_vectors import holds_integers
 from degan.utils.seeds import spawn_seed
 from peers.graphs.churn import Churn

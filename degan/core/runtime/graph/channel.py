@@ -14,8 +14,8 @@ from degan.errors import UsageError
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip, NoNoise
-from degan.training.codecs import build_codec, codec_for, model_codec
-from degan.training.protocol import Learner, Vectors
+from degan.training.learner.codecs import build_codec, codec_for, model_codec
+from degan.training.learner.protocol import Learner, Vectors
 from degan.utils.integer_vectors import holds_integers
 from degan.utils.seeds import spawn_seed
 from peers.codecs.base import Codec

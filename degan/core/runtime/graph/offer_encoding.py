@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from degan.training import names
+from degan.training.optim import names
 from degan.utils.integer_vectors import holds_integers
 from peers.codecs.base import Codec
 from peers.codecs.differences import Content, Differences, Encoded

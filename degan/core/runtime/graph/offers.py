@@ -26,9 +26,9 @@ from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.gossip import Gossip
-from degan.training import names
-from degan.training.codecs import build_codec, codec_for, model_codec
-from degan.training.protocol import Counters, Learner
+from degan.training.learner.codecs import build_codec, codec_for, model_codec
+from degan.training.learner.protocol import Counters, Learner
+from degan.training.optim import names
 from peers import activity, timesheet
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec

@@ -12,9 +12,9 @@ import numpy as np
 
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Anticorrelated, Gossip, NoNoise, Zip
-from degan.training import names
-from degan.training.names import AVERAGE
-from degan.training.protocol import Counters, Learner, Vectors
+from degan.training.learner.protocol import Counters, Learner, Vectors
+from degan.training.optim import names
+from degan.training.optim.names import AVERAGE
 from degan.utils.seeds import spawn_seed
 from peers.neighbours.sharing import MODEL
 from peers.vectors import noise

@@ -39,7 +39,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.noised_steps import NoisedSteps
 from degan.storage.runs.recordings import Recorder, create_recorder
-from degan.training.protocol import Counters, Learner
+from degan.training.learner.protocol import Counters, Learner
 from degan.utils.installing import install_command
 from peers.bus.interface import Bus
 from peers.codecs.base import AGREED

@@ -9,8 +9,8 @@ from degan.core.runtime.requirements import Requirements, entry_bytes, float_byt
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.schema.modes.streaming_diloco import StreamingDiLoCo
-from degan.training.codecs import build_codec, model_codec
-from degan.training.protocol import Learner
+from degan.training.learner.codecs import build_codec, model_codec
+from degan.training.learner.protocol import Learner
 from peers.exchange.auto import INITIAL_PARTS, PART_COUNTS
 from peers.exchange.exchange import make_rule
 from peers.exchange.layout import ExchangeLayout

@@ -11,8 +11,8 @@ from degan.core.runtime.program import Program
 from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.codecs import model_codec
-from degan.training.protocol import Learner
+from degan.training.learner.codecs import model_codec
+from degan.training.learner.protocol import Learner
 from peers.all_reduce.exchange import RULE, ReducedExchange, differs_after_round
 from peers.all_reduce.layout import Plan, ReduceLayout, Segment, overlap_bytes
 from peers.vectors.partition import Schedule

@@ -38,8 +38,8 @@ from degan.settings.loading import default_lease_s
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.names import BATCHES, BUFFERS, CLASSIFIER, CUSTOM_STATE, is_moment
-from degan.training.protocol import Counters, Learner, Vectors
+from degan.training.learner.protocol import Counters, Learner, Vectors
+from degan.training.optim.names import BATCHES, BUFFERS, CLASSIFIER, CUSTOM_STATE, is_moment
 from peers.bus.interface import Bus
 from peers.codecs.base import AGREED
 from peers.errors import BusError

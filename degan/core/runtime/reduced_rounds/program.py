@@ -14,9 +14,9 @@ from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
-from degan.training import names
-from degan.training.codecs import build_codec, model_codec
-from degan.training.protocol import Learner
+from degan.training.learner.codecs import build_codec, model_codec
+from degan.training.learner.protocol import Learner
+from degan.training.optim import names
 from degan.utils.integer_vectors import holds_integers
 from peers.all_reduce.layout import Plan, Segment
 from peers.types import Slice

@@ -32,8 +32,8 @@ from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.settings.schema.modes.federated import Federated
-from degan.training import names
-from degan.training.protocol import Learner, Vectors
+from degan.training.learner.protocol import Learner, Vectors
+from degan.training.optim import names
 from peers.all_reduce.checkpoint import group_state, load_group_state
 from peers.all_reduce.group import Group
 from peers.all_reduce.layout import ReduceLayout

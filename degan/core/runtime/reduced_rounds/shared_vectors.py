@@ -16,7 +16,7 @@ from degan.core.runtime.reduced_rounds.program import Means, ReducedProgram
 from degan.core.runtime.rounds.encoding import RoundEncoding
 from degan.core.runtime.rounds.shared_vectors import HeldVectors
 from degan.core.runtime.training import Training
-from degan.training import names
+from degan.training.optim import names
 from peers.all_reduce.group import Group
 from peers.all_reduce.layout import Segment
 from peers.all_reduce.mean import add_reference, encode_term, measure, reduce_now

@@ -27,7 +27,7 @@ from degan.core.runtime.rounds.peer_fields import work_of
 from degan.core.runtime.rounds.selection import CohortPolicy, quorum
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
-from degan.training import names
+from degan.training.optim import names
 from peers.types import PeerMessage, Slice
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool

@@ -22,8 +22,8 @@ from degan.core.runtime.rounds.layout import MODEL, answer_codec, question_codec
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
-from degan.training import names
-from degan.training.protocol import Learner, Vectors
+from degan.training.learner.protocol import Learner, Vectors
+from degan.training.optim import names
 from degan.utils.integer_vectors import holds_integers
 from peers.codecs.base import Codec
 from peers.codecs.compact import Compact

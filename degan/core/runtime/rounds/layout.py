@@ -14,9 +14,9 @@ from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import entry_bytes
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.optional import optional_settings
-from degan.training import names
-from degan.training.codecs import build_codec, codec_for, model_codec
-from degan.training.protocol import Learner
+from degan.training.learner.codecs import build_codec, codec_for, model_codec
+from degan.training.learner.protocol import Learner
+from degan.training.optim import names
 from peers.codecs.base import Codec
 from peers.rounds.layout import RoundLayout
 from peers.rounds.rounds import kept_entries

@@ -41,10 +41,10 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
-from degan.training import names
-from degan.training.codecs import build_codec, codec_for
-from degan.training.protocol import Learner
-from degan.training.total import Summed
+from degan.training.learner.codecs import build_codec, codec_for
+from degan.training.learner.protocol import Learner
+from degan.training.learner.total import Summed
+from degan.training.optim import names
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec
 from peers.rounds.layout import RoundLayout

@@ -69,7 +69,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.optional import optional_settings
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from degan.utils.seeds import spawn_seed
 from peers.bus.interface import Bus
 from peers.codecs.base import AGREED

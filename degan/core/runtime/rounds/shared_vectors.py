@@ -41,8 +41,8 @@ from degan.core.runtime.trained_averages import RoundAverages
 from degan.core.runtime.training import Training
 from degan.errors import UsageError
 from degan.settings.schema.modes import as_round_settings
-from degan.training import names
-from degan.training.protocol import stepped
+from degan.training.learner.protocol import stepped
+from degan.training.optim import names
 from degan.utils.allocator import release_freed_blocks
 from peers.bus.states import Vectors
 from peers.codecs.differences import Encoded

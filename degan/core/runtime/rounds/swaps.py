@@ -24,8 +24,8 @@ from degan.core.runtime.rounds.link import Link
 from degan.core.runtime.rounds.peer_fields import read_counters
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.optional import optional_settings
-from degan.training import names
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
+from degan.training.optim import names
 from degan.utils.seeds import spawn_seed
 from peers.errors import MessageError, StalledError
 from peers.types import PeerMessage

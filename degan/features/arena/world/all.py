@@ -17,7 +17,7 @@ from degan.features.arena.world.equals import LeaderlessWorker, run
 from degan.features.arena.world.wire import decode_entries
 from degan.features.arena.world.workers import SimulatedWorker, World
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training import names
+from degan.training.optim import names
 from peers.exchange.exchange import make_rule
 from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool

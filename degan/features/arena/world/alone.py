@@ -15,7 +15,7 @@ from degan.core.runtime.rounds.selection import quorum
 from degan.features.arena.world.equals import LeaderlessWorker, run
 from degan.features.arena.world.workers import SimulatedWorker, World
 from degan.settings.schema.modes.one_shot import AtTheEnd
-from degan.training.codecs import build_codec
+from degan.training.learner.codecs import build_codec
 from peers.vectors.reduce import is_finite, weighted_sum
 from peers.wire.layout import payload_sizes
 

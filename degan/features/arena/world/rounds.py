@@ -30,7 +30,7 @@ from degan.features.secure_sum.protocol import SecureProtocol
 from degan.outgoing.fields import WORK
 from degan.settings.resuming import leaders_of
 from degan.settings.schema.modes import as_round_settings
-from degan.training import names
+from degan.training.optim import names
 from peers.codecs.base import round_trip
 from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool

@@ -14,7 +14,7 @@ from degan.features.secure_sum.aggregator import MASKED, SEED, SecureAggregator
 from degan.features.secure_sum.fixed_point import RangeError
 from degan.features.secure_sum.masks import SEED_BYTES, Attempt, Masker
 from degan.features.secure_sum.protocol import SecureProtocol
-from degan.training import names
+from degan.training.optim import names
 from peers.types import PeerMessage
 
 

@@ -25,8 +25,8 @@ from degan.reports import text
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.optional import optional_settings
 from degan.training import build
-from degan.training.device import take_device
-from degan.training.schedule import share
+from degan.training.device.choice import take_device
+from degan.training.optim.schedule import share
 from degan.utils.seeds import save_global_generators, seed_libraries, spawn_seed
 
 # The text for each reason for which the update filter or a round drops a message.

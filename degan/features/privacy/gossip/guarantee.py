@@ -4,7 +4,7 @@ from degan.core.runtime.program import Program
 from degan.datasets import load
 from degan.features.privacy.gossip.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of
 from degan.training import build
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 
 
 def count_releases(program: Program, learner: Learner) -> Releases:

@@ -26,7 +26,7 @@ from degan.features.script.files.layout import Note, add_note, stamp_of
 from degan.features.script.files.patches import Access
 from degan.features.script.loop import Rounds
 from degan.features.script.tensors import Shadow, tensors_of
-from degan.training.transfers import assign
+from degan.training.device.transfers import assign
 
 EXAMPLE = "degan.save_joint(torch.save, model.state_dict(), path)"
 ROUND_NOT_ENDED = "the script has saved this site's own weights, because their round has not ended"

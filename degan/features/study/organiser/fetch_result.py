@@ -29,7 +29,7 @@ from degan.storage.runs.folder import SETTINGS, SHARDS
 from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.storage.runs.provenance import Vote
 from degan.training import build
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from degan.utils import console
 from degan.utils.atomic import write_atomically
 from peers.bus.interface import Bus

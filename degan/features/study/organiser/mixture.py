@@ -15,8 +15,8 @@ from degan.features.study import published_models
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import provenance
-from degan.training import names
-from degan.training.protocol import Learner, stepped
+from degan.training.learner.protocol import Learner, stepped
+from degan.training.optim import names
 from peers.bus.interface import Bus
 from peers.bus.states import Vectors, read_state
 from peers.errors import MessageError

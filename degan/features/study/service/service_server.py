@@ -26,7 +26,7 @@ PRELOADED = (
     "degan.core.runtime.rounds.runner",
     "degan.metrics.intervals",
     "degan.metrics.task_evaluator",
-    "degan.training.task_learner",
+    "degan.training.tasks.task_learner",
 )
 
 

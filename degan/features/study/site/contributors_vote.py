@@ -18,7 +18,7 @@ from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import contributors
 from degan.storage.runs.provenance import training_seats
-from degan.training.total import Total
+from degan.training.learner.total import Total
 from degan.utils.service_terms import absent_workers
 from peers.board import Board
 from peers.bus.interface import Bus

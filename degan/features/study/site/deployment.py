@@ -18,7 +18,7 @@ from degan.features.study.site.contributors_vote import served_contributors
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.provenance import MARK_TTL_S
-from degan.training.protocol import Learner
+from degan.training.learner.protocol import Learner
 from degan.utils import service_terms
 from degan.utils.command_names import INVITED
 from peers.bus.interface import Bus

@@ -33,7 +33,7 @@ from degan.storage.runs import attendance, choice
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import as_fields, plain
 from degan.storage.runs.provenance import BEST, RESULT, Model
-from degan.training.protocol import SteppedLearner
+from degan.training.learner.protocol import SteppedLearner
 from peers.board import Wait
 from peers.bus.interface import Bus
 from peers.errors import BusError

@@ -27,11 +27,12 @@ from degan.storage.artifacts.checkpoints import MANIFEST, Checkpoint
 from degan.storage.runs import named_classes
 from degan.storage.runs.initial_weights import locate
 from degan.storage.runs.lines import read_object
-from degan.training import build, class_digest
-from degan.training.frozen import frozen_parameters
-from degan.training.learner import GradientLearner
-from degan.training.names import CLASSIFIER, DISCRIMINATOR, network_of
-from degan.training.protocol import Learner
+from degan.training import build
+from degan.training.init import class_digest
+from degan.training.learner.frozen import frozen_parameters
+from degan.training.learner.gradient_learner import GradientLearner
+from degan.training.learner.protocol import Learner
+from degan.training.optim.names import CLASSIFIER, DISCRIMINATOR, network_of
 
 # The data settings that change a network's input.
 PREPROCESSING = "data.size", "data.fit", "data.window", "data.plane"

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 import degan.settings
 from degan.core.job.budget import Budget
 from degan.storage.artifacts.checkpoints import Checkpoint
-from degan.training.run_length import RunLength
+from degan.training.optim.run_length import RunLength
 from peers.types import Lease, MembershipView
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import still_hub

@@ -10,7 +10,7 @@ from degan.assemble import program_of
 from degan.core.runtime.connect import limits
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
-from degan.training.task_learner import TaskLearner
+from degan.training.tasks.task_learner import TaskLearner
 from tests.support.federations import Fleet, experiment
 from tests.support.leaves import plain
 from tests.support.memory_bus import MemoryHub

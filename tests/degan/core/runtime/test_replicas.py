@@ -10,7 +10,7 @@ import degan
 from degan import user_code
 from degan.core.job.console import Console
 from degan.core.runtime.partial_exchange.replicas import CustomBuffers, Replicas, is_close, sketch_of
-from degan.training.buffers import are_unrelated
+from degan.training.learner.buffers import are_unrelated
 
 GRADIENTS = {"name": "partial_exchange", "exchange": "gradients", "own": "lookahead", "parts": 2, "slack": 1}
 

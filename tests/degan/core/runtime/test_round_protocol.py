@@ -12,7 +12,7 @@ from degan.core.runtime.rounds.runner import RoundsRunner
 from degan.core.runtime.stand_in import StandIn
 from degan.core.runtime.training import Training
 from degan.errors import UsageError
-from degan.training.task_learner import TaskLearner
+from degan.training.tasks.task_learner import TaskLearner
 from tests.support.runners import silent
 
 SECURE, PRIVATE = {"secure_sum": 3}, {"epsilon": 3}

@@ -15,7 +15,7 @@ from degan.core.runtime.sums import SumOverSites
 from degan.errors import UsageError
 from degan.features.study.disclosure import disclosure
 from degan.storage.runs import contributors
-from degan.training.total import Summed
+from degan.training.learner.total import Summed
 from degan.utils import service_terms
 from peers.errors import AbsentError
 from peers.membership.start import Start

@@ -6,7 +6,7 @@ from itertools import count
 import numpy as np
 import pytest
 
-from degan.training.names import is_moment
+from degan.training.optim.names import is_moment
 from tests.support.classifiers import stream
 from tests.support.fleets import in_threads
 from tests.support.gossips import Fleet, settings_of

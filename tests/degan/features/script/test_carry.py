@@ -14,7 +14,7 @@ from degan.features.script.iterations import Iterations
 from degan.features.script.kept_state import KeptState, Variables
 from degan.features.script.schedules import Schedules, step_quietly
 from degan.features.script.tensors import ScriptTensors, networks_of
-from degan.training import state_tree
+from degan.training.tasks import state_tree
 from tests.degan.features.script.scripts import assert_equal
 from tests.degan.features.script.test_workers import sites  # noqa: F401
 from tests.support.workers import wait_for
@@ -109,7 +109,7 @@ def test_an_invalid_state_is_rejected(tree):
 # Worker 0 trains slowly until worker 1 has trained again. Each saves its optimiser's state.
 SAVES = """\
 import time
-from degan.training import state_tree
+from degan.training.tasks import state_tree
 def save(name):
     state = optimiser.state_dict()
     tensors = state_tree.flatten(state.get("state", state))

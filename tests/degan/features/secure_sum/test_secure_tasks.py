@@ -9,7 +9,7 @@ import torch
 import degan
 from degan.features.arena.conditions import Conditions, Range
 from degan.storage.runs.lines import read_object
-from degan.training.total import Total
+from degan.training.learner.total import Total
 from launch.__main__ import main
 from tests.degan.features.arena import test_world as arena
 from tests.degan.features.script.scripts import assert_equal

@@ -18,7 +18,7 @@ from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.image_grids import grid
 from degan.trained.saved import Saved
-from degan.training.gan_pair import GanPair
+from degan.training.gan.gan_pair import GanPair
 from degan.utils.seeds import spawn_seed
 from tests.degan.training.test_step import experiment, new_pair, reals
 from tests.support.learner_views import tensors_of

@@ -1,0 +1,1 @@
+"""The learners of GANs, with their losses and components."""

@@ -1,0 +1,1 @@
+"""Initial weights from another run: fine-tuning, other classes, and growing."""

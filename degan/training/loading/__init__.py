@@ -1,0 +1,1 @@
+"""Reads a shard's batches ahead, and brings them to the device."""

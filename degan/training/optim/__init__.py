@@ -1,0 +1,1 @@
+"""The optimisers, their schedules, and the length of a run."""

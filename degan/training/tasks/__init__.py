@@ -1,0 +1,1 @@
+"""Classifiers and custom models, with the user's losses and optimisers."""
