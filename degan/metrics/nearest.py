@@ -90,7 +90,7 @@ class NearestIndex:
             penalties = torch.zeros(len(batch), len(self._centres), device=device)
             if excluded is not None:
                 penalties.masked_fill_(to_device(excluded[start : start + size], device), torch.inf)
-            with without_tf32():
+            with without_tf32(device):
                 found.append(self._search_batch(batch, penalties))
         return Neighbours(*(torch.cat(parts) for parts in zip(*found, strict=True)))
 

@@ -104,7 +104,7 @@ class Renderer:
 
     def _alone(self, member: int, latent: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
         latents, labels = self._companions
-        with without_tf32():
+        with without_tf32(self._device):
             samples = self._run(member, torch.cat([latent, latents]), torch.cat([label, labels]), noise_seed=0)
         return samples[:1].clone()
 

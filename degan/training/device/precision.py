@@ -6,6 +6,7 @@ before anything else sees it, so each worker has its own scales, and workers may
 
 import contextlib
 import itertools
+import threading
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -17,6 +18,9 @@ from torch.utils._pytree import tree_map_only
 from degan.errors import UsageError
 from degan.settings.schema.models import Optimiser
 from degan.training.device import float32_operators
+
+# The flag belongs to the process. A second thread would restore the first one's value, and `torch.export` refuses that.
+_TF32_LOCK = threading.RLock()
 
 HALF_DTYPES = torch.bfloat16, torch.float16
 # The defaults of `torch.amp.GradScaler`.
@@ -127,12 +131,16 @@ class LossScale(NamedTuple):
 
 
 @contextlib.contextmanager
-def without_tf32() -> Iterator[None]:
+def without_tf32(device: torch.device) -> Iterator[None]:
     """By default, cuDNN rounds the inputs of a convolution to 10 bits, and the CPU does not."""
-    convolutions = torch.backends.cudnn.conv  # type: ignore[attr-defined]
-    before = convolutions.fp32_precision
-    convolutions.fp32_precision = "ieee"
-    try:
+    if device.type == "cpu":
         yield
-    finally:
-        convolutions.fp32_precision = before
+        return
+    convolutions = torch.backends.cudnn.conv  # type: ignore[attr-defined]
+    with _TF32_LOCK:
+        before = convolutions.fp32_precision
+        convolutions.fp32_precision = "ieee"
+        try:
+            yield
+        finally:
+            convolutions.fp32_precision = before

@@ -286,16 +286,18 @@ def test_each_size_and_penalty_trains_both_networks(size, channels, more):
 @pytest.mark.slow
 @pytest.mark.costly(in_ci=1)
 @pytest.mark.parametrize("size", [32, 256])
-def test_every_weight_of_the_large_networks_trains(size):
+def test_every_weight_of_the_large_networks_trains(size, cache):
+    # With the random means, every ReLU of the later stages is off.
+    file = cache / "weights/tests--resnet.safetensors"
+    file.write_bytes(save({name: 0 * one if "mean" in name else one for name, one in load_file(file).items()}))
     model = {"image_size": size, "noise": True, "min_width": 9, "depth": 2, "scales": 5, "self_modulation": True}
     pair = pair_of(experiment(model, conditional=True))
     pair.gradients((0, pair.size), batch_of(pair))
     generator = pair.modules["generator"]
     assert [name for name, weight in generator.named_parameters() if not weight.grad.any()] == []
     assert generator.last.in_channels == 9 and len(generator.second_convolutions) == len(generator.convolutions)
-    assert [bool(next(head.layers.parameters()).grad.any()) for head in pair.modules["discriminator"].heads] == [
-        True
-    ] * 5
+    weights = [head.layers[0].parametrizations.weight.original for head in pair.modules["discriminator"].heads]
+    assert [float(weight.grad.abs().max()) > 1e-5 for weight in weights] == [True] * 5
 
 
 @pytest.mark.slow
