@@ -1,4 +1,4 @@
-"""Every Redis key that degan uses. All begin with `degan:{run}:{worker}:`, except for a claim.
+"""The Redis keys of a run. All begin with `degan:{run}:{worker}:`, except for the two below the table.
 
 | key                        | type   | writer           | readers    | content and lifetime                       |
 | -------------------------- | ------ | ---------------- | ---------- | ------------------------------------------ |
@@ -16,6 +16,11 @@
 | doctor:<token>:<type>      | any    | node checks      | themselves | EXPIRE, a minute; deleted after use        |
 
 A worker that was not planned claims its number as `degan:{run}:join:{number}` on a member's node, for a minute.
+
+In a run with a shared secret, a finished worker writes `degan-node:{run}:{worker}` to the first database of its node
+(`launch.hosts.keeper.finish_key`). That string expires with `finished`. The keepers of the nodes read it, to stay up
+for a peer that has not finished.
+
 Otherwise a worker writes only under its own number, on its own node's Redis. The incarnation in the key lets every
 reader detect a restarted worker, or a Redis that lost its data. Without it, a cursor that is ahead of a new stream of
 the same name would block forever without an error.
