@@ -23,7 +23,7 @@ from peers.errors import NotReportedError
 from peers.vectors.pool import POOL
 from tests.support import commands, forks, product, servers, share, wheels
 
-pytest_plugins = ["tests.support.promises", "tests.support.tiers", "tests.support.hang_watches"]
+pytest_plugins = ["tests.support.promises", "tests.support.tiers", "tests.support.hang_watches", "tests.support.costs"]
 
 # These take minutes each. They run first, so that no core is idle while the last of them ends.
 LONGEST = (

@@ -32,6 +32,7 @@ import types
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.support import costs
 from tests.support.pidfds import pidfd_open
 from tests.support.startup.command_proxy import CONDITIONS, FORWARDED, MAX_MESSAGE_BYTES, SOCKET, conditions
 from tests.support.wheels import CHECKOUT_PATH
@@ -231,6 +232,9 @@ def _run_command() -> int:
     threading._shutdown()
     atexit._run_exitfuncs()
     vars(main).clear()
+    # The command may run under a limit of its files' size.
+    with contextlib.suppress(OSError):
+        costs.record_fork()
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError):
             stream.flush()
