@@ -19,6 +19,8 @@ _PASSWORD = re.compile(
 )
 
 NEEDS_POSIX = "degan needs Linux or another POSIX system; on Windows, run it in WSL 2 or in a container"
+# Ends the error for a name that an earlier release had.
+SEE_UPGRADING = "see degan --docs upgrading"
 
 
 def without_passwords(text: str) -> str:

@@ -49,7 +49,7 @@ from types import MappingProxyType, ModuleType
 from typing import Any, NamedTuple
 
 from degan import HOME
-from degan.errors import UsageError, os_errors
+from degan.errors import SEE_UPGRADING, UsageError, os_errors
 from degan.parsing import unused_names
 from degan.parsing.hook_names import GAN_LOSSES, HOOKS, TASK, also_used, ordinary_names
 from degan.parsing.siblings import files_of
@@ -613,6 +613,8 @@ def _format_error(error: BaseException) -> str:
     message = " ".join(str(error).split())
     if isinstance(error, sqlite3.ProgrammingError) and "thread" in message:
         message += " Open it with check_same_thread=False; one thread at a time reads."
+    if isinstance(error, ImportError) and str(error.name).partition(".")[0] == "degan":
+        message += f"; if an earlier release had it, {SEE_UPGRADING}"
     if isinstance(error, SystemExit):
         message += '; parse the command line under `if __name__ == "__main__":`, since workers have other arguments'
     trace = traceback.TracebackException.from_exception(error)

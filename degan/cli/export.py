@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from degan import user_code
-from degan.errors import UsageError
+from degan.errors import SEE_UPGRADING, UsageError
 from degan.storage.runs import model_names
 from degan.utils import console
 from degan.utils.atomic import write_atomically
@@ -45,7 +45,7 @@ def main(argv: list[str]) -> int:
     if arguments.out.suffix == ".pt":
         raise UsageError(
             f"--out {arguments.out}: degan writes no TorchScript; use --out {arguments.out.with_suffix('.pt2')}, and "
-            "load that with torch.export.load(FILE).module()"
+            f"load that with torch.export.load(FILE).module(); {SEE_UPGRADING}"
         )
     if arguments.out.suffix not in KINDS:
         raise UsageError(f"--out {arguments.out}: expected a file that ends with {', '.join(KINDS)}")

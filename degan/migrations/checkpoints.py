@@ -6,6 +6,7 @@
 | 0.1.0 | the class names | the records of the run folder |
 | 0.3.0 | the state of a script's loop | its number of passes |
 | 0.4.0 | `has_rates`, and some settings in `RATES` | the settings of the run folder |
+| 0.9.0 | `settings_format`, and today's spelling of `agreed` | `degan.migrations.settings` |
 
 A weights file does not state its class names up to 0.1.0, or its class gain up to 0.6.0.
 """
@@ -16,6 +17,7 @@ from typing import Any
 import degan.settings
 from degan.errors import UsageError
 from degan.migrations import checkpoint_format_1
+from degan.migrations.settings import FORMAT_KEY, SETTINGS_FORMAT, current_agreed
 from degan.storage.runs.folder import SETTINGS, recorded_classes
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.provenance import undigested
@@ -33,9 +35,16 @@ def upgraded(manifest: dict[str, Any], folder: Path) -> dict[str, Any]:
     home = folder.parent.parent
     if manifest["format"] == 1:
         manifest = checkpoint_format_1.upgrade(manifest)
+    manifest = manifest | {"agreed": agreed_in(manifest), FORMAT_KEY: SETTINGS_FORMAT}
     if not manifest.get("has_rates"):
         manifest = _with_rates(manifest, home.parent)
     return manifest | {"values": _completed(manifest["values"], home)}
+
+
+def agreed_in(manifest: dict[str, Any]) -> dict[str, Any]:
+    """The agreed settings of a manifest, in today's spelling. Raises KeyError, TypeError, ValueError."""
+    agreed: dict[str, Any] = manifest["agreed"]
+    return agreed if FORMAT_KEY in manifest else current_agreed(agreed)
 
 
 def current_tensors[Tensor](manifest: dict[str, Any], optimiser: dict[str, Tensor]) -> dict[str, Tensor]:

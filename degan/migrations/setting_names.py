@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
-from degan.errors import SettingsError
+from degan.errors import SEE_UPGRADING, SettingsError
 
 log = logging.getLogger(__name__)
 
@@ -50,11 +50,11 @@ def refuse_old_names(data: dict[str, Any]) -> None:
     for _, flat in _flat_blocks(data):
         for key, value in flat.items():
             if key in RENAMED_KEYS:
-                raise SettingsError(f"{key}: this setting has been renamed; write {RENAMED_KEYS[key]}")
+                raise SettingsError(f"{key}: this setting has been renamed; write {RENAMED_KEYS[key]}; {SEE_UPGRADING}")
             if key in REMOVED_KEYS:
-                raise SettingsError(f"{key}: this setting no longer exists; {REMOVED_KEYS[key]}")
+                raise SettingsError(f"{key}: this setting no longer exists; {REMOVED_KEYS[key]}; {SEE_UPGRADING}")
             if new_value := RENAMED_VALUES.get((key, str(value))):
-                raise SettingsError(f"{key}: the value {value} has been renamed; write {new_value}")
+                raise SettingsError(f"{key}: the value {value} has been renamed; write {new_value}; {SEE_UPGRADING}")
 
 
 def _flat_blocks(data: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:

@@ -1,7 +1,7 @@
 """Converts the settings that earlier releases stored, and gives a user's older file its upgrade step.
 
-Runs, sweeps and invitations store resolved settings, so no recipe of an earlier release is needed to read them. Those
-without `settings_format` differ from today's in three ways:
+Runs, sweeps and invitations store resolved settings, and checkpoints the agreed ones, so no recipe of an earlier
+release is needed to read them. Those without `settings_format` differ from today's in three ways:
 
 | stored | today |
 | --- | --- |
@@ -9,25 +9,26 @@ without `settings_format` differ from today's in three ways:
 | `model.lean` | dropped; `retired_settings` records that it was true |
 | `mode.deadline.ceiling_s: 300`, `mode.deadline_s: 3600` | null, which these defaults stood for |
 
-Checkpoints, reports and ledgers hold the agreed settings, or hashes of them. A hash cannot be converted, so
-`as_digested` spells the agreed settings as these records have them.
+A hash of the settings cannot be converted, and nothing beside it names its release; see `as_hashed`.
 """
 
 import copy
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from degan.errors import SettingsError
+from degan.errors import SEE_UPGRADING, SettingsError
 
 type Blocks = dict[str, Any]
 
-FORMAT_KEY, FORMAT = "settings_format", 2
+FORMAT_KEY, SETTINGS_FORMAT = "settings_format", 2
 RETIRED_KEY, LEAN = "retired_settings", "model.lean"
-# The files of degan 0.8 name today's recipes by this version, and may have `model.lean`.
+# The files of degan 0.8 name today's recipes by this version, so they can still be read, but start no run.
 VERSION_KEY, VERSION = "recipe_version", 4
 CEILING, END_DEADLINE = "mode.deadline.ceiling_s", "mode.deadline_s"
 # The numbers that stood for null.
 NULL_NUMBERS = {CEILING: 300.0, END_DEADLINE: 3600.0}
+# Marks such a number among the agreed settings as a real deadline.
+GIVEN = " (given)"
 # Every release has stored all of these, and no file that is written by hand lists them all.
 ALWAYS_STORED = {
     "bus": {"lease_s", "replay_bytes", "unbounded_backlog", "finish_timeout_s", "stall_timeout_s", "norm_gate"},
@@ -46,10 +47,10 @@ def migrate(data: Blocks, is_start: bool) -> Blocks:
     """
     if FORMAT_KEY not in data and _is_resolved(data):
         data = _from_format_1(data)
-    elif not is_start or data.get(VERSION_KEY) == VERSION:
-        data = _without_lean(data)
+    elif not is_start:
+        data = {key: value for key, value in _without_lean(data).items() if (key, value) != (VERSION_KEY, VERSION)}
     _refuse_older_file(data)
-    return {key: value for key, value in data.items() if key != VERSION_KEY}
+    return data
 
 
 def _is_resolved(data: Blocks) -> bool:
@@ -64,7 +65,7 @@ def _from_format_1(data: Blocks) -> Blocks:
     for block, name, number in _deadlines(data):
         if block[name] == number:
             block[name] = None
-    return data | {FORMAT_KEY: FORMAT}
+    return data | {FORMAT_KEY: SETTINGS_FORMAT}
 
 
 def _without_lean(data: Blocks) -> Blocks:
@@ -78,42 +79,52 @@ def _without_lean(data: Blocks) -> Blocks:
 
 def _refuse_older_file(data: Blocks) -> None:
     keys = []
-    if data.get(VERSION_KEY, VERSION) != VERSION:
+    if VERSION_KEY in data:
         keys.append(VERSION_KEY)
     if "lean" in _block(data, "model"):
         keys.append(LEAN)
     if keys:
         raise SettingsError(
             f"{' and '.join(keys)}: no longer supported, because there is one recipe and one form of its networks; "
-            "remove what is named, and a resumed run keeps its values, or write a new file with degan new"
+            "remove what is named, and a resumed run keeps its values, or write a new file with degan new; for a study "
+            f"or a sweep, {SEE_UPGRADING}"
         )
 
 
-def as_digested(agreed: dict[str, Any]) -> dict[str, Any]:
-    """Agreed settings, by dotted key, as checkpoints, digests and the sites of degan 0.8 spell them."""
-    digested = dict(agreed)
-    if digested.pop(RETIRED_KEY, None):
-        digested[LEAN] = True
+def current_agreed(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Today's form of the agreed settings, by dotted key, of a checkpoint without `settings_format`."""
+    agreed = dict(stored)
+    if agreed.pop(LEAN, False):
+        agreed[RETIRED_KEY] = ["lean"]
 
-    mode = {key.split(".")[1] for key in agreed if key.startswith("mode.")}
-    key = END_DEADLINE if _exchanges_at_end(mode) else CEILING
+    key = _deadline_key(agreed)
+    is_given = agreed.pop(key + GIVEN, False)
+    if agreed.get(key) == NULL_NUMBERS[key] and not is_given:
+        agreed[key] = None
+    return agreed
+
+
+def as_hashed(agreed: Mapping[str, Any]) -> dict[str, Any]:
+    """The input of a hash of agreed settings: the inverse of `current_agreed`. It is never stored or sent.
+
+    These hashes are the keys of privacy charges, which other sites also hold, and head every result at a relay. A
+    site must compute them after it has lost its folder, and before it hears anyone, so they have only one spelling.
+    """
+    hashed = dict(agreed)
+    if hashed.pop(RETIRED_KEY, None):
+        hashed[LEAN] = True
+
+    key = _deadline_key(agreed)
     if key in agreed and agreed[key] is None:
-        digested[key] = NULL_NUMBERS[key]
+        hashed[key] = NULL_NUMBERS[key]
     elif agreed.get(key) == NULL_NUMBERS[key]:
-        digested[f"{key} (given)"] = True
-    return digested
+        hashed[key + GIVEN] = True
+    return hashed
 
 
-def as_sent(data: Blocks) -> Blocks:
-    """Resolved settings in the form that the sites of degan 0.8 read, if that form can express them."""
-    if any(block[name] == number for block, name, number in _deadlines(data)):
-        return data | {FORMAT_KEY: FORMAT}
-
-    data = copy.deepcopy(data)
-    for block, name, number in _deadlines(data):
-        if block[name] is None:
-            block[name] = number
-    return data
+def _deadline_key(agreed: Mapping[str, Any]) -> str:
+    mode = {key.split(".")[1] for key in agreed if key.startswith("mode.")}
+    return END_DEADLINE if _exchanges_at_end(mode) else CEILING
 
 
 def _deadlines(data: Blocks) -> Iterator[tuple[Blocks, str, float]]:

@@ -144,7 +144,7 @@ PEER_INFO_KINDS = {"samples": "samples", "histogram": "histogram", "card": "card
 # The values that workers compare, besides settings and value ranges, each with its message kind. The data format is
 # the same at all workers of a run, so it reveals nothing about another worker.
 METADATA_KINDS = {
-    r"protocol|weights \(encoding\)": "hello",
+    r"protocol|degan \(release\)|weights \(encoding\)": "hello",
     r"code \(sha256\)": "hello",
     r"mode \(vectors\)|mode\.\w+ \(edges\)": "hello",
     r"model \((number of values|sample shape|init_from|sum of the first weights|carry|values of .+)\)": "hello",

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from degan.errors import SettingsError, UsageError
-from degan.migrations import setting_names
+from degan.errors import SEE_UPGRADING, SettingsError, UsageError
+from degan.migrations import removed_names, setting_names
 from degan.migrations import settings as stored_settings
 from degan.settings import (
     across_sites,
@@ -63,9 +63,9 @@ _PRIVATE_DEFAULTS = marked_settings(Private)
 PRIVATE = tuple(_PRIVATE_DEFAULTS)
 # `agreed` omits these settings at these values.
 ONLY_WHEN_SET = marked_settings(AgreedIfSet)
-# The private settings whose defaults depend on other settings, so that omitting one could change it.
-ALWAYS_SENT = ("connect_timeout_s", "bus.on_isolation", "run.log_every", "run.baseline")
-PLAN_SETTINGS = ("recipe_exchange", "recipe_minutes", "recipe_steps")
+# The private settings whose defaults depend on other settings, so that omitting one could change it; and the format.
+ALWAYS_SENT = ("settings_format", "connect_timeout_s", "bus.on_isolation", "run.log_every", "run.baseline")
+PLAN_SETTINGS = ("recipe_exchange", "recipe_frechet", "recipe_minutes", "recipe_steps")
 RECIPE_SETTINGS = ("recipe", *PLAN_SETTINGS, "fitted")
 
 # Settings that only classifiers, or only GANs, read. Workers that train the other kind need not agree on them.
@@ -103,6 +103,8 @@ def find_experiment(name: str | Path) -> Path:
     in_folder = [one for one in current if one.rpartition("/")[0] == folder]
     known = ", ".join(in_folder or [one for one in current if "/" not in one])
     what = f" (a folder without {FILE})" if path.is_dir() else ""
+    if wanted in removed_names.EXPERIMENTS:
+        what += f", and the built-in experiment of that name is gone ({SEE_UPGRADING})"
     raise UsageError(f"no experiment file {path}{what}; built-in experiments: {known}")
 
 
@@ -381,7 +383,7 @@ def dump_for_sites(experiment: Experiment) -> dict[str, Any]:
         block = functools.reduce(lambda outer, name: outer.get(name) or {}, path, values)
         if last in block and block[last] == default and key not in ALWAYS_SENT:
             del block[last]
-    return stored_settings.as_sent({key: value for key, value in values.items() if value != {}})
+    return {key: value for key, value in values.items() if value != {}}
 
 
 @functools.cache
@@ -432,12 +434,7 @@ def for_sites(experiment: Experiment) -> Experiment:
 
 
 def agreed(experiment: Experiment) -> dict[str, Any]:
-    """The settings on which all workers must agree, as they are compared and stored: `{"mode.slack": 2, ...}`."""
-    return stored_settings.as_digested(agreed_to_show(experiment))
-
-
-def agreed_to_show(experiment: Experiment) -> dict[str, Any]:
-    """The same settings, with the values that a user would write."""
+    """The settings on which all workers must agree, by dotted key: `{"mode.slack": 2, ...}`."""
     flat = _flatten(_to_dict(experiment))
     unused = set(CLASSIFIER_SETTINGS if experiment.classifier is None else GAN_SETTINGS)
     if experiment.is_paired:

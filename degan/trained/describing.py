@@ -35,7 +35,10 @@ from degan.training.init import class_digest
 from degan.training.tasks.task import has_classes
 
 # The settings that affect neither the network nor its inputs; and the data settings that do.
-_TRAINING_SETTINGS = ("name", "peers", "mode.", "bus.", "security.", "run.", "optimiser.", "script.", "keep_local")
+_TRAINING_SETTINGS = (
+    *("name", "peers", "mode.", "bus.", "security.", "run.", "optimiser.", "script."),
+    *("keep_local", "retired_settings"),
+)
 _INPUT_SETTINGS = ("name", "classes", "channels", "size", "fit", "window", "plane", "batch_size")
 
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from degan.errors import UsageError, without_passwords
+from degan.errors import SEE_UPGRADING, UsageError, without_passwords
 from degan.utils import device_errors
 from degan.utils.logs import redirect_to_devnull
 from degan.utils.spelling import closest_match
@@ -55,11 +55,15 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Print a one-line error and exit with code 2."""
+        from degan.migrations import removed_names
+
         hint = "--help shows the options"
         if typed := re.match(r"unrecognized arguments: (?:.*? )??(--[\w-]+)", message):
             options = [name for action in self._actions for name in action.option_strings]
             if suggestion := closest_match(typed[1], options, cutoff=0.7):
                 hint = f"did you mean {suggestion}?"
+        elif any(f"invalid choice: '{name}'" in message for name in removed_names.CHOICES):
+            hint = f"that choice is gone; {SEE_UPGRADING}"
         print(f"{self.prog}: {without_passwords(message)}; {hint}", file=sys.stderr)
         raise SystemExit(USAGE_ERROR)
 

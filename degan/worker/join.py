@@ -57,8 +57,8 @@ def join(
         and not Path(access.ca).with_name("redis.conf").exists()
     ):
         raise UsageError(
-            f"--redis: {settings.security.folder} has no redis.conf (degan 0.4.0 wrote no files for a new machine's "
-            "Redis); leave out --redis to publish on the member's, or resume the run with new secrets"
+            f"--redis: {settings.security.folder} has no redis.conf for a new machine's Redis; leave out --redis to "
+            "publish on the member's, or resume the run with new secrets"
         )
     if own:
         serve(settings, own)

@@ -323,7 +323,6 @@ class LeaderRounds:
                 activity.safe_point()
 
     def _report_read(self, round: int, report: str) -> None:
-        # Workers of earlier releases ignore the extra field, and learn nothing new from the rest.
         self.session.publish(
             "hello", round, {"is_joining": not self._is_caught_up, "is_replaying": False, READS: report}
         )

@@ -15,7 +15,7 @@ from peers.bus.redis.bus import RedisBus
 from peers.chaos.attacks import NAMES
 from peers.exchange.inbox import Inbox
 from peers.exchange.layout import ExchangeLayout
-from peers.membership.rendezvous import Rendezvous
+from peers.membership.rendezvous import Policy, Rendezvous
 from peers.membership.roster import Roster
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
@@ -144,9 +144,9 @@ def spoken_to(trial: Trial) -> None:
         incarnations = [fleet.start(number) for number in (0, 1)]
         fleet.until_log(0, "waiting for worker 2 to start")
         bus = RedisBus("chaos", 2, [node.url for node in fleet.nodes], "puppet", (0, 1), 10, 10)
-        agreed = agreed_of(fleet)
+        agreed, policy = agreed_of(fleet)
         layout = RoundLayout(fingerprint(agreed), {})
-        meeting = Rendezvous(bus, agreed, Options(lease_s=60.0), trial.see, lambda error: None)
+        meeting = Rendezvous(bus, agreed, Options(lease_s=60.0), trial.see, lambda error: None, policy)
         try:
             meeting.claim([])
             meeting.meet([], {})
@@ -171,11 +171,12 @@ def spoken_to(trial: Trial) -> None:
         trial.expect("Traceback" not in fleet.text(0) + fleet.text(1), "a traceback")
 
 
-def agreed_of(fleet: Fleet) -> dict:
-    """The settings that worker 0 offers to agree on."""
+def agreed_of(fleet: Fleet) -> tuple[dict, Policy]:
+    """The settings that worker 0 offers to agree on, and a policy with the values that its digests omit."""
     client = fleet.nodes[0].client
     state = next(key for key in client.scan_iter() if key.endswith(b":state"))
-    return decode_fields(client.hget(state, "hello"))["agreed"]
+    hello = decode_fields(client.hget(state, "hello"))
+    return hello["agreed"], Policy(also_agreed=hello["also_agreed"])
 
 
 def _refused(fleet: Fleet, number: int) -> int:

@@ -178,11 +178,11 @@ def other_version(trial: Trial) -> None:
     with trial.fleet(2) as fleet:
         first = fleet.start(0)
         fleet.until_log(0, "waiting for worker 1 to start")
-        agreed = agreed_of(fleet)
+        agreed, policy = agreed_of(fleet)
         began = time.monotonic()
         bus: Bus = RedisBus("chaos", 1, [node.url for node in fleet.nodes], "other", (0,), 10, 10)
         older = {**agreed, "protocol": agreed["protocol"] + 1}
-        meeting = Rendezvous(bus, older, Options(lease_s=10.0, timeout_s=20.0), trial.see, lambda error: None)
+        meeting = Rendezvous(bus, older, Options(lease_s=10.0, timeout_s=20.0), trial.see, lambda error: None, policy)
         try:
             meeting.claim([])
             meeting.meet([], {})

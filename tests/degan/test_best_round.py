@@ -175,9 +175,10 @@ def test_no_rule_ends_a_run_before_its_upsampler_is_trained(rule, has_two_stages
         assert best.has_ended(step) == (step == ended)
 
 
-def test_beside_a_worker_that_knows_no_premature_scores_all_choose_as_it_does():
-    scores = [ValidationScore(0, 1.0, 5, is_premature=True), msgspec.convert([1, 1.0, 5], ValidationScore)]
-    assert BestRoundChoice().after(1, scores, None, 0.5).ended == 1
+def test_one_premature_score_keeps_a_run_from_ending():
+    stored = msgspec.convert([1, 1.0, 5], ValidationScore)
+    assert BestRoundChoice().after(1, [stored], None, 0.5).ended == 1
+    assert BestRoundChoice().after(1, [stored, ValidationScore(0, 1.0, 5, is_premature=True)], None, 0.5).ended is None
 
 
 def test_a_round_does_not_win_because_a_hard_site_is_absent():

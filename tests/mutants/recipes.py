@@ -27,8 +27,7 @@ MUTANTS = (
         "degan/settings/concessions.py",
         "settings.discriminator_steps > 1 or (alternates",
         "(alternates",
-        "tests/degan/settings/test_concessions.py::"
-        + "test_a_new_file_accepts_the_overrides_that_those_of_earlier_releases_accepted",
+        "tests/degan/settings/test_concessions.py::test_a_concession_is_announced_and_equals_giving_its_values",
     ),
     Mutant(
         "a plan with passes by the clock counts them as local steps",

@@ -64,8 +64,8 @@ MUTANTS = (
     Mutant(
         "a GAN's lr_scale changes stored digests",
         "degan/storage/runs/provenance.py",
-        "agreed = digested(",
-        "agreed = dict(",
+        "agreed = as_hashed(digested(",
+        "agreed = as_hashed(dict(",
         f"{UNDIGESTED}::test_the_digests_are_the_released_ones",
     ),
     Mutant(

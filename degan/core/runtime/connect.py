@@ -14,6 +14,7 @@ from degan.settings.credentials import access_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.settings.schema.modes.optional import optional_settings
+from degan.storage.runs.environment import version_of
 from degan.storage.runs.provenance import fingerprint_of
 from degan.training.learner.protocol import Learner
 from peers.all_reduce.layout import PROTOCOL
@@ -30,6 +31,9 @@ from peers.membership.lease import heartbeat_s
 from peers.membership.processes import is_dead
 from peers.options import Options
 from peers.wire.header import VERSION
+
+# The key of `release()` in a hello.
+RELEASE = "degan (release)"
 
 if TYPE_CHECKING:
     from peers.membership.directory import Directory
@@ -253,6 +257,11 @@ def agreed_values(settings: Experiment, learner: Learner, facts: dict[str, Any])
         "protocol": PROTOCOL if settings.mode.traits.all_reduces else VERSION,
         **learner.facts,
     }
+
+
+def release() -> str:
+    """The first two numbers of degan's version. Workers compare them, but no digest has them."""
+    return ".".join((version_of("degan") or "unknown").split(".")[:2])
 
 
 def injected_attack(bus: Bus, log: Callable[[str], None]) -> Attack | None:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from degan.core.runtime import initial_model
-from degan.core.runtime.connect import directory_of, fingerprint, node_addresses
+from degan.core.runtime.connect import RELEASE, directory_of, fingerprint, node_addresses, release
 from degan.core.runtime.context import Context
 from degan.core.runtime.final_model import FinishWatch
 from degan.core.runtime.first_weights import InitialWeights
@@ -127,7 +127,8 @@ class Meeting[Pattern: HasRoster](Lifecycle[Pattern]):
             absent=lambda: deployment.absent(bus, context.learner),
             failed=lambda: deployment.failed(bus),
             newcomers=keeper,
-            also_agreed=undigested(agreed),
+            also_agreed=undigested(agreed) | {RELEASE: release()},
+            implied={RELEASE: "an earlier one"},
             history=context.history or History(),
             slack=None if is_site or context.history is None else slack,
             leaders=sole_leaders(settings),

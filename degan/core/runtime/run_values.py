@@ -12,6 +12,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from degan.core.runtime.connect import RELEASE
 from degan.errors import SettingsError, UsageError
 from degan.settings import extending
 from degan.settings.dotted import MISSING
@@ -44,7 +45,9 @@ def precedence(settings: Experiment, is_resumed: bool) -> float:
 
 
 def explain(error: SetupError, settings: Experiment) -> str:
-    """The error's line, with the fix if the workers differ in their initial model, or in a length that can grow."""
+    """The error's line, with the fix if the workers differ in release, initial model, or a length that can grow."""
+    if isinstance(error, DisagreementError) and RELEASE in error.ours:
+        return f"{error}; install the same release of degan on every host, and resume"
     if isinstance(error, DisagreementError) and error.ours.keys() == {INITIAL_WEIGHTS}:
         return f"{error}; give all the same init_from, and let it name a checkpoint that only one host has"
     is_of_length = isinstance(error, DisagreementError) and not error.ours.keys().isdisjoint(extending.LIMITS)

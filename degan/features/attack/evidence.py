@@ -82,7 +82,7 @@ class Evidence:
         if not self._files:
             raise UsageError(f"{run} has no recordings; train it with --set mode.record.every=100 (mode gossip)")
         mode = self.settings.mode
-        self._steps = {round: files[0].step() for round, files in self._files.items()}
+        self._steps = {round: files[0].step(self.settings) for round, files in self._files.items()}
         for block in [self.settings.data.split, *([mode.share] if isinstance(mode, Gossip) else [])]:
             if reason := UNSUPPORTED.get(kind_of(block)):
                 raise UsageError(f"{run} cannot be attacked, because of {kind_of(block)}: {reason}")
@@ -104,8 +104,7 @@ class Evidence:
     # --- vectors ------------------------------------------------------------------------------
 
     def step_of(self, round: int) -> int:
-        # The files of earlier versions lack the step; then a step had one exchange.
-        return self._steps[round] or -(-round // getattr(self.settings.mode, "averaging_rounds", 1))
+        return self._steps[round]
 
     @property
     def rounds(self) -> list[int]:

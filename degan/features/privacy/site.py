@@ -18,7 +18,7 @@ from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
-from degan.features.privacy import privacy_record, units
+from degan.features.privacy import privacy_record, units, unrecorded
 from degan.features.privacy.earlier_runs import EarlierRun, EarlierRuns
 from degan.features.privacy.gaussian import epsilon_of, mu_of
 from degan.features.privacy.ledger import BUDGET_TOLERANCE, BudgetError, Ledger, charged
@@ -26,7 +26,7 @@ from degan.features.privacy.lost_charges import Witness, lost_charges, receipt_o
 from degan.features.privacy.noisy_sum import NoisySum, noise_std, patient_weights
 from degan.features.privacy.paid_answers import PaidAnswer, PaidAnswers
 from degan.features.privacy.recipe import PrivateRecipe, State, SumSpec
-from degan.migrations import ledgers
+from degan.migrations.settings import as_hashed
 from degan.settings import agreed, parse
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.privacy import Epsilon
@@ -108,10 +108,10 @@ class PrivateSite:
         receipt = secrets.token_hex(16)
         if may_resume and settings.security.study is not None:
             receipt = receipt_of(settings, seats_of(settings)[worker])
-        self._record = stored or ledgers.first_record(receipt, self._step)
+        self._record = stored or unrecorded.first_record(receipt, self._step)
         self._earlier = EarlierRuns(settings, self._record.receipt)
 
-        lookup = ledgers.unlinked_accounts()
+        lookup = unrecorded.unlinked_accounts()
         own = settings.data if settings.security.study is None else own_settings(settings.data, own_keys())
         found_units = units.find(settings.data, own, source, history, lookup)
         images = found_units.images
@@ -125,13 +125,13 @@ class PrivateSite:
             privacy.budget or privacy.epsilon,
             privacy.delta,
         )
-        ledgers.link_images(self.ledger, images, lookup)
-        found_units = ledgers.units_of(self._record, found_units, source)
+        unrecorded.link_images(self.ledger, images, lookup)
+        found_units = unrecorded.units_of(self._record, found_units, source)
         if self._step and self._has_contributed():
             costs = [self._share([stage]) * self._mu**2 for stage in recipe.stages]
-            self._record = ledgers.with_charges(self._record, self.ledger, found_units.counts, costs, self._step)
+            self._record = unrecorded.with_charges(self._record, self.ledger, found_units.counts, costs, self._step)
 
-        terms = {key: value for key, value in agreed(settings).items() if key.startswith(ANSWER_SETTINGS)}
+        terms = {key: value for key, value in as_hashed(agreed(settings)).items() if key.startswith(ANSWER_SETTINGS)}
         run = digest_of([self._record.receipt, terms, recipe.digest, self.noise_sites, division])
         self._answers = PaidAnswers(self.ledger, run)
         self._sharing: str | None = "" if self.noise_sites == 1 else None

@@ -33,9 +33,6 @@ MAX_BYTES = 4 * 2**20
 DIGEST_BYTES = 32
 # This degan, as a refusal names it. The suffix tells apart builds of one version that know different settings.
 VERSION = f"{version_of('degan')}+{provenance.digest_of([*ONLY_WHEN_SET, *PRIVATE])[:6]}"
-# As a submission names it. A service declines a version whose first two numbers are above its own, so these are of
-# the oldest release that can run a submission. Such a service still refuses a setting that it does not know.
-SUBMITTED_VERSION = f"0.8-compatible {VERSION}"
 
 
 class Invitation(msgspec.Struct, frozen=True):

@@ -39,7 +39,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         needed: how many training sites it begins with; 0 if each site runs it independently.
         settings: the resolved settings as YAML, without the per-site settings.
         submitted, expires: seconds since 1970. No site begins it after `expires`.
-        version: the oldest release that can run it, and the organiser's version.
+        version: the organiser's version. A site with an earlier release declines it.
         code, weights, manifest: the SHA-256 of the attached `StudyCode`, the initial weights, and their checkpoint's
             manifest, which has the class names; "" for none.
         code_digest: the digest that the sites approve, for display. Each site computes it itself.

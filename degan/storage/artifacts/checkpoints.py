@@ -34,8 +34,9 @@ from safetensors.torch import load_file
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.errors import DamagedError, UsageError
-from degan.migrations import studies
+from degan.migrations import random_states, studies
 from degan.migrations.checkpoints import FORMATS, current_tensors, upgraded
+from degan.migrations.settings import FORMAT_KEY, SETTINGS_FORMAT
 from degan.settings.extending import FLIP
 from degan.settings.forks import may_fork_change
 from degan.settings.loading import ONLY_WHEN_SET
@@ -292,6 +293,7 @@ class Checkpoints:
             "files": {},
             "agreed": checkpoint.agreed,
             "has_rates": True,
+            FORMAT_KEY: SETTINGS_FORMAT,
             "values": json.loads(json.dumps(checkpoint.values)),
         }
 
@@ -460,7 +462,7 @@ def read(folder: Path) -> Checkpoint:
     return Checkpoint(
         int(manifest["step"]),
         model,
-        current_tensors(manifest, optimiser),
+        random_states.upgraded(current_tensors(manifest, optimiser), manifest["agreed"]),
         manifest["values"],
         manifest["agreed"],
         home=folder.parent.parent,

@@ -34,8 +34,7 @@ class ValidationScore(msgspec.Struct, frozen=True, array_like=True):
     """The ranking metric on one worker's validation cases.
 
     Attributes:
-        is_premature: a stage of the model is still untrained, so this score must not end the run. Workers of 0.6.0
-            neither send nor read it. It counts only if all scores have it, so that their peers choose as they do.
+        is_premature: a stage of the model is still untrained, so this score must not end the run.
         data: a digest of the cases, by which they are recognised at another worker; empty if it is not sent.
     """
 
@@ -110,7 +109,7 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
             workers: how many the run has now. An earlier score with a higher number is that of no absent worker.
         """
         mean = weighted_mean(figures)
-        may_end = not all(one.is_premature for one in figures or self.figures)
+        may_end = not any(one.is_premature for one in figures or self.figures)
         is_reached = may_end and target is not None and (mean <= target if self.better == "lower" else mean >= target)
 
         earlier = self.rivals if self.best is None else [*self.rivals, Rival(self.best, self.figures)]

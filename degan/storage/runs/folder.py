@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from degan.errors import UsageError, without_passwords
 from degan.settings import Experiment, build, parse
-from degan.settings.loading import FILE, PRIVATE, agreed_to_show
+from degan.settings.loading import FILE, PRIVATE, agreed
 from degan.storage.runs import choice, images, polled
 from degan.storage.runs.feed import RecordFeed
 from degan.storage.runs.findings import FILE as ATTACKS
@@ -202,7 +202,7 @@ class Run(Records):
     def shared_settings(self) -> dict[str, Any]:
         """The flattened settings that define a run, such as `{"mode.slack": 2}`, without host-specific settings."""
         if self.experiment is not None:
-            return agreed_to_show(self.experiment)
+            return agreed(self.experiment)
         flat = dict(_flatten(self.plain))
         peers = flat.get("peers", 1)
         shared = {key: value for key, value in flat.items() if key not in PRIVATE}

@@ -18,6 +18,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
+from degan.migrations import metric_records
+
 FLOOR, BY_CLASS = "_floor", "_by_class"
 # The number of classes of the data, and the fraction of the test images that nearly duplicate a training image.
 CLASSES, LEAKED = "classes", "leaked_test"
@@ -252,9 +254,8 @@ KINDS = (
     MetricKind("cover", "cover", better="higher", unit="share", reads=NETWORKS, setting="density_cover"),
 )
 RANKING_KINDS = tuple(kind for kind in KINDS if kind.is_principal)
-_BY_KEY = {kind.key: kind for kind in KINDS} | {f"{kind.family}_{FAST}": kind for kind in (COPIES, VARIETY)}
-# Stored runs have counted copies in DINOv2's features.
-_BY_KEY["copies_dinov2"] = COPIES
+_BY_KEY = {kind.key: kind for kind in KINDS} | {f"{VARIETY.family}_{FAST}": VARIETY}
+_BY_KEY |= {former: _BY_KEY[key] for former, key in metric_records.FORMER_KINDS.items()}
 
 
 class MetricName(NamedTuple):
@@ -303,14 +304,7 @@ def name_from_record(line: Mapping[str, Any]) -> str:
         return name
     # The record may come from another site.
     display_name = "".join(char if char.isprintable() else "?" for char in name)
-    ranks = line.get("ranks") is True
-    # Records from before the field existed have only the prefix.
-    return custom_name(
-        display_name,
-        better,
-        ranks,
-        line.get("is_validation", display_name.startswith(VALIDATION) and not ranks) is True,
-    )
+    return custom_name(display_name, better, line.get("ranks") is True, metric_records.is_validation(line))
 
 
 def parse(name: str) -> MetricName:

@@ -21,6 +21,7 @@ import msgspec
 
 import degan.settings
 from degan.errors import UsageError
+from degan.migrations.settings import as_hashed
 from degan.settings.extending import LIMITS
 from degan.settings.loading import FILE
 from degan.settings.schema.experiment import Experiment
@@ -166,7 +167,7 @@ def stored_in(run: Path, fallback: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def experiment_digest(settings: Experiment) -> str:
-    agreed = digested(degan.settings.between_workers(settings))
+    agreed = as_hashed(digested(degan.settings.between_workers(settings)))
     relevant = {key: value for key, value in agreed.items() if key not in FREE}
     return digest_of([relevant, settings.security.inputs])
 
@@ -190,7 +191,7 @@ def of(
     """
     seats = seats_of(settings)
     agreed = degan.settings.between_workers(settings)
-    terms = digest_of([digested(agreed), seats])
+    terms = digest_of([as_hashed(digested(agreed)), seats])
     classes = {name: value for name, value in facts.items() if name.startswith(CLASSES_PREFIX)}
     classes_digest = digest_of(classes) if classes else ""
     seat = seat_of(settings, worker)
@@ -234,7 +235,8 @@ def read_marks(settings: Experiment, raw_marks: Mapping[int, bytes]) -> dict[int
 
 def fingerprint_of(agreed: Mapping[str, Any]) -> bytes:
     """The hash of the agreed values in a mark, and in every message header."""
-    return hashlib.blake2b(msgpack.packb(sorted(digested(agreed).items())), digest_size=FINGERPRINT_BYTES).digest()
+    values = sorted(as_hashed(digested(agreed)).items())
+    return hashlib.blake2b(msgpack.packb(values), digest_size=FINGERPRINT_BYTES).digest()
 
 
 def with_provenance(news: bytes, provenance: Provenance, incarnation: str) -> bytes:

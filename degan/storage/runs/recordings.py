@@ -18,6 +18,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import load_file, save_file
 
 from degan.errors import UsageError
+from degan.migrations.recordings import step_of
 from degan.settings import Experiment
 from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.folder import worker_folders
@@ -128,12 +129,12 @@ class Recording(NamedTuple):
     recipient: int
     path: Path
 
-    def step(self) -> int | None:
-        """The step to which the round belongs; None if the file does not state it. Raises as `read`."""
+    def step(self, settings: Experiment) -> int:
+        """The step to which the round belongs, in a run with these settings. Raises as `read`."""
         try:
             with safe_open(self.path, "numpy") as file:
                 step = (file.metadata() or {}).get(STEP)
-                return None if step is None else int(step)
+                return step_of(self.round, settings) if step is None else int(step)
         except (OSError, SafetensorError, ValueError) as error:
             raise self._invalid(error) from None
 

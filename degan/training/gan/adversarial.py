@@ -387,9 +387,4 @@ class AdversarialLearner(MaskedLearner):
         """The inverse of `random_state`."""
         super().load_random_state(state)
         self._latent_rng.set_state(state["latents"])
-        mixing = state["mixing"]
-        if mixing.numel() == self._mixing_rng.get_state().numel():
-            self._mixing_rng.set_state(mixing)
-        else:
-            # Earlier versions saved the state of a GPU generator, which is a seed and an offset.
-            self._mixing_rng.manual_seed(spawn_seed(self.settings.seed, "mixing", *mixing.tolist()))
+        self._mixing_rng.set_state(state["mixing"])

@@ -14,20 +14,23 @@ from degan.storage.artifacts.checkpoints import (
     Checkpoints,
     check_same_experiment,
     read,
+    read_manifest,
     write_manifest,
 )
 from degan.storage.runs import named_classes
+from degan.utils.seeds import spawn_seed
 from tests.support.leaves import SMALLEST, TEACHER
 
 ONE_SHOT = {"model": None, "classifier": TEACHER, "mode": {"name": "one_shot", "by": {"kind": "generators"}}}
+CEILING = "mode.deadline.ceiling_s"
 
 
-def stored(run, step=1, values=None, agreed=None, has_rates=True):
-    checkpoint = Checkpoint(step, {"weight": torch.ones(1)}, {}, values or {}, agreed or {})
+def stored(run, step=1, values=None, agreed=None, lacking=(), optimiser=None):
+    checkpoint = Checkpoint(step, {"weight": torch.ones(1)}, optimiser or {}, values or {}, agreed or {})
     folder = Checkpoints(run / "w0" / "checkpoints", keep=2).save(checkpoint)
-    if not has_rates:
+    if lacking:
         manifest = json.loads((folder / MANIFEST).read_text())
-        write_manifest(folder, {key: one for key, one in manifest.items() if key not in ("has_rates", "sum")})
+        write_manifest(folder, {key: one for key, one in manifest.items() if key not in (*lacking, "sum")})
     return folder
 
 
@@ -40,7 +43,8 @@ def test_a_checkpoint_without_rates_has_those_of_its_folder(key, blocks, tmp_pat
         check_same_experiment(read(folder), degan.settings.agreed(settings(value)), "here")
 
     agreed = degan.settings.agreed(settings(None))
-    without, whole = stored(tmp_path, 1, agreed=agreed, has_rates=False), stored(tmp_path, 2, agreed=agreed)
+    without = stored(tmp_path, 1, agreed=agreed, lacking=["has_rates"])
+    whole = stored(tmp_path, 2, agreed=agreed)
     text = (without / MANIFEST).read_text()
 
     resume(without, 0.25)
@@ -64,3 +68,36 @@ def test_a_checkpoint_without_class_names_has_those_of_its_records(shape, classe
 def test_a_script_without_the_state_of_its_loop_has_done_its_passes(tmp_path):
     assert LoopState.of_checkpoint(read(stored(tmp_path, 1, {"passes": 7})).values) == LoopState(done=7)
     assert LoopState.of_checkpoint(read(stored(tmp_path, 2, {"passes": 7, "loop": {"done": 5}})).values).done == 5
+
+
+@pytest.mark.parametrize(
+    ("old", "now"),
+    [
+        ({CEILING: 300.0}, {CEILING: None}),
+        ({CEILING: 300.0, f"{CEILING} (given)": True}, {CEILING: 300.0}),
+        ({CEILING: 60.0}, {CEILING: 60.0}),
+        ({"mode.deadline_s": 3600.0}, {"mode.deadline_s": 3600.0}),
+        (
+            {"mode.deadline_s": 3600.0, "mode.quorum": 1, "mode.share_histograms": True},
+            {"mode.deadline_s": None, "mode.quorum": 1, "mode.share_histograms": True},
+        ),
+        ({"model.lean": True}, {"retired_settings": ["lean"]}),
+    ],
+)
+def test_the_agreed_settings_get_todays_spelling_once(old, now, tmp_path):
+    folder = stored(tmp_path, 1, agreed=old, lacking=["settings_format"])
+    assert read(folder).agreed == now == read(stored(tmp_path, 2, agreed=now)).agreed
+
+    # A fork writes the manifest that it has read.
+    write_manifest(folder, {key: one for key, one in read_manifest(folder).items() if key != "sum"})
+    assert read(folder).agreed == now
+
+
+@pytest.mark.parametrize("name", ["random.mixing", "mode.random.mixing"])
+def test_the_mixing_state_of_a_gpu_seeds_a_cpu_generator(name, tmp_path):
+    of_gpu = torch.arange(16, dtype=torch.uint8)
+    of_cpu = torch.Generator().manual_seed(spawn_seed(3, "mixing", *range(16))).get_state()
+    for step, state in enumerate([of_gpu, of_cpu]):
+        tensors = {name: state, "random.device": of_gpu.clone()}
+        found = read(stored(tmp_path, step, agreed={"seed": 3}, optimiser=tensors)).optimiser
+        assert found[name].equal(of_cpu) and found["random.device"].equal(of_gpu)

@@ -48,7 +48,7 @@ def test_a_users_old_name_is_refused_with_its_upgrade_step(key, value, step, tmp
         # A new mode drops the keys that it lacks.
         lambda: degan.settings.load(written(tmp_path, data, is_run=False), ["mode.name=partial_exchange"]),
     ):
-        with pytest.raises(degan.settings.SettingsError, match=f"^{key}: .*{step}"):
+        with pytest.raises(degan.settings.SettingsError, match=f"^{key}: .*{step}.*degan --docs upgrading"):
             read()
 
 

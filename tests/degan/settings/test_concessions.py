@@ -3,21 +3,21 @@
 import pytest
 
 import degan.settings
+from degan.planning.inputs import Options
+from degan.planning.plan import plan
 from degan.settings import dotted, fitting
+from launch.new_text import experiment_text
 from tests.degan.settings.test_recipes import store
-from tests.golden.overrides import accepted, new_file, refusal
-from tests.support.tiers import release_except
+from tests.support.plans import MACHINES, images
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("length", release_except(["short", "long"], "short"))
-@pytest.mark.parametrize("kind", ["photos", "drawings"])
-def test_a_new_file_accepts_the_overrides_that_those_of_earlier_releases_accepted(tmp_path, kind, length):
-    file = new_file(tmp_path, kind, length)
-    assert degan.settings.load(file).has_local_discriminator == (length == "long")
-    cases = [overrides for overrides, kinds in accepted().items() if kind in kinds]
-    assert len(cases) > 900
-    assert {overrides: why for overrides in cases if (why := refusal(file, overrides))} == {}
+def new_file(folder):
+    """The file of `degan new` for four workers and few photos, whose plan shares its discriminator."""
+    data = {"name": "folder", "root": "images", "classes": ["a", "b"], "channels": 3}
+    options = Options(name="a", data=data, workers=4, minutes=0.5)
+    file = folder / "photos.yaml"
+    file.write_text(experiment_text(plan(options, images(200, 32, "photos"), MACHINES["16 cores"]).blocks))
+    return file
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def test_a_new_file_accepts_the_overrides_that_those_of_earlier_releases_accepte
     ],
 )
 def test_a_concession_is_announced_and_equals_giving_its_values(tmp_path, caplog, exchange, overrides, conceded):
-    file = new_file(tmp_path, "photos", "short")
+    file = new_file(tmp_path)
     file.write_text(file.read_text().replace("shared_update_parts", exchange))
     by_hand = degan.settings.load(file, [*overrides.split(), *dotted.assignments(conceded).split()])
     assert not caplog.text
@@ -72,5 +72,5 @@ def test_a_concession_is_announced_and_equals_giving_its_values(tmp_path, caplog
     ],
 )
 def test_an_option_for_gradients_in_an_exchange_of_weights_is_named(tmp_path, caplog, overrides, key):
-    assert degan.settings.load(new_file(tmp_path, "photos", "short"), overrides).mode.exchange == "parameters"
+    assert degan.settings.load(new_file(tmp_path), overrides).mode.exchange == "parameters"
     assert key in caplog.text and "mode.exchange" in caplog.text

@@ -65,7 +65,7 @@ def test_a_launcher_resumes_a_run_whose_script_has_set_the_clock(load, tmp_path)
         check_same_settings(stored, load("mode.local_time_s=3"), tmp_path)
 
 
-def test_the_sites_of_a_study_get_no_setting_that_an_earlier_release_lacks(load):
+def test_the_sites_of_a_study_do_not_get_the_list_of_defaulted_settings(load):
     assert "defaulted" not in degan.settings.dump(for_sites(load("script.ranks=2")))
 
 

@@ -140,8 +140,6 @@ def test_every_setting_is_compared_as_the_page_promises():
             named, expected = leaf.key, promised(path, before, after)
             if before.workers != after.workers:
                 named, expected = "peers", (True, True, False)
-            if path == "retired_settings":
-                named = "model.lean"
             said = refusals(before, after)
             if tuple(map(bool, said)) != expected or not all(named in text for text in said if text):
                 wrong[path] = f"expected refusals {expected}, found {said}"

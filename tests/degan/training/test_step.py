@@ -459,11 +459,7 @@ def test_each_way_to_a_gradient_obeys_the_clip(name):
 
 
 def test_a_checkpoint_of_a_gpu_goes_on_on_a_cpu():
-    pairs = [new_pair(experiment()) for _ in range(3)]
-    saved = pairs[0].random_state() | {"device": torch.zeros(16, dtype=torch.uint8)}
-    # Earlier versions kept the GPU's generator of the mixing weights: a seed and a count, 8 bytes each.
-    states = [saved | {"mixing": torch.tensor([*range(1, 9), count, *[0] * 7], dtype=torch.uint8)} for count in (4, 8)]
-    for pair, state in zip(pairs, [*states, states[0]], strict=True):
-        pair.load_random_state(state)
-    drawn = [pair.random_state()["mixing"].tolist() for pair in pairs]
-    assert drawn[0] == drawn[2] != drawn[1]
+    first, second = new_pair(experiment()), new_pair(experiment())
+    first.seed_worker(5)
+    second.load_random_state(first.random_state() | {"device": torch.zeros(16, dtype=torch.uint8)})
+    assert second.random_state()["mixing"].equal(first.random_state()["mixing"])

@@ -183,7 +183,7 @@ def store(drafts: Sequence[Draft], queue: QueueFolder, index: QueueIndex, now: f
             settings=yaml_text.dump(values),
             submitted=now,
             expires=now + days * 86_400,
-            version=invitation.SUBMITTED_VERSION,
+            version=invitation.VERSION,
             code=queue.attach(msgspec.json.encode(draft.code)) if draft.code else "",
             code_digest=code_digest(draft.code, experiment) if draft.code else "",
             weights=digests[draft.weights] if draft.weights else "",

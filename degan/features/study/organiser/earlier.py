@@ -11,6 +11,7 @@ from typing import Any
 import degan.settings
 from degan.features.study.records import sites
 from degan.migrations import studies
+from degan.migrations.checkpoints import agreed_in
 from degan.settings import Experiment
 from degan.storage.runs import polled, provenance
 from degan.storage.runs.folder import SETTINGS, read_run
@@ -37,7 +38,7 @@ def has_other_experiment(folder: Path, settings: Experiment, digests: Mapping[st
         return study.experiment != provenance.experiment_digest(settings)
 
     stored = read_run(folder).experiment
-    agreed = [manifest_of(model).get("agreed", {}) for model in models]
+    agreed = [agreed_in({"agreed": {}} | manifest_of(model)) for model in models]
     agreed += [degan.settings.agreed(stored)] if stored else []
     ignored = [*provenance.FREE, *undigested(ours)]
     return study.digests != digests or studies.has_other_settings(agreed, ours, ignored)

@@ -154,10 +154,7 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
 
 def _settings_for_sites(experiment: Experiment) -> str:
     shared = degan.settings.changed(for_sites(experiment), security={}, init_from=None)
-    values = dump_for_sites(shared)
-    # A site with an unsupported version lacks this key, so it stops with a line that names both versions.
-    values.setdefault("run", {})["keep_snapshots_mb"] = shared.run.keep_snapshots_mb
-    return yaml_text.dump(values)
+    return yaml_text.dump(dump_for_sites(shared))
 
 
 def _check_split(organiser: Organiser) -> None:

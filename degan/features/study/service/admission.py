@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 import degan.settings
 from degan.errors import UsageError
-from degan.features.study.invitation import SUBMITTED_VERSION, VERSION, Invitation
+from degan.features.study.invitation import VERSION, Invitation
 from degan.features.study.kinds import KINDS, TRAIN
 from degan.features.study.options import override
 from degan.features.study.organiser import drafts
@@ -224,7 +224,7 @@ def _submitted_settings(site: ServiceSite, submission: Submission, code: StudyCo
         experiment = drafts.load(submission, code, drafts.relay_of(site.settings), weights)
     except UsageError as error:
         fix = "the site's log has the cause"
-        if submission.version != SUBMITTED_VERSION:
+        if submission.version != VERSION:
             fix = f"it was submitted with degan {submission.version}, and the site has {VERSION}"
         raise DeclinedError(f"the site cannot read its settings or code; {fix}", str(error)) from None
 

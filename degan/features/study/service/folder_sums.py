@@ -1,7 +1,7 @@
 """Rebuilds a site's record of exact sums from the run folders of its service."""
 
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ from degan.features.secure_sum.differences import Contribution, Kind, labelled_c
 from degan.features.secure_sum.sum_record import SumRecord
 from degan.features.study.service.admission import ServiceSite
 from degan.features.study.site import policy
+from degan.migrations import services
 from degan.settings.loading import FILE
 from degan.utils.logs import Log
 
@@ -25,17 +26,34 @@ class _History(msgspec.Struct):
     pixels: dict[str, str] = {}
 
 
-def record(site: ServiceSite, others: Iterable[Contribution], log: Log) -> bool:
-    """Add the sums of the service's runs to the record, and these others. Returns whether that has succeeded."""
+def record_once(site: ServiceSite, log: Log) -> None:
+    """As `record`, unless that has succeeded for this folder."""
+    marker = site.folder.path / services.RECORDED
+    if not marker.exists() and record(site, log):
+        with contextlib.suppress(OSError):
+            marker.touch()
+
+
+def record(site: ServiceSite, log: Log) -> bool:
+    """Add the sums that the service's folder shows to the record. Returns whether that has succeeded."""
     if not differences.is_guarded(site.settings):
         return True
     try:
-        for contribution in (*others, *_contributions(site)):
+        for contribution in (*_statistics_sums(site), *_contributions(site)):
             SumRecord().add(contribution)
     except (UsageError, OSError) as error:
         log.warn(f"warning: new sums are not compared with those of earlier experiments: {error}")
         return False
     return True
+
+
+def _statistics_sums(site: ServiceSite) -> list[Contribution]:
+    cohort = services.statistics_cohort(site.folder.path)
+    if cohort is None:
+        return []
+    bare = Contribution.of(site.settings, site.invited.worker, "statistics", is_masked=True)
+    seats = tuple(sorted({*bare.seats, *cohort}))
+    return [msgspec.structs.replace(bare, experiment="an earlier request", cohort=cohort, seats=seats)]
 
 
 def _contributions(site: ServiceSite) -> Iterator[Contribution]:

@@ -8,6 +8,8 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import msgspec
+
 import degan.settings
 from degan.assemble_outgoing import outgoing_of
 from degan.errors import UsageError, os_errors
@@ -18,7 +20,7 @@ from degan.features.study.options import override
 from degan.features.study.organiser import drafts
 from degan.features.study.relay import relay_queue
 from degan.features.study.relay.relay_queue import RelayQueue
-from degan.features.study.service import systemd
+from degan.features.study.service import folder_sums, systemd
 from degan.features.study.service.admission import ServiceSite
 from degan.features.study.service.folder import ServiceFolder
 from degan.features.study.service.loop import Service
@@ -31,7 +33,7 @@ from degan.settings.loading import FILE, PRIVATE
 from degan.settings.peers_wording import degan_wording
 from degan.settings.security import USER
 from degan.storage.runs import lock
-from degan.utils import service_terms
+from degan.utils import service_terms, text_files
 from degan.utils.command_names import INVITED
 from degan.utils.logs import LOG, Log
 from degan.utils.sweeper import removed_if_killed
@@ -161,7 +163,8 @@ def init_policy(site: ServiceSite, is_check: bool, log: Log) -> None:
             *protection.statement(outgoing_of(settings), is_group_by_own=seat.sets_group_by(site.own)),
         ]:
             log.log(line)
-    services.upgrade(site, log)
+    _restore_all_in_policy(site, log)
+    folder_sums.record_once(site, log)
     own = policy.read(path)
     stats = {"site": "for this site", "sum": "only as a sum over the sites", "none": "not at all"}[own.stats_shared]
     log.log(f"This site {'can serve' if is_check else 'serves'} the study {site.invited.study}.")
@@ -206,3 +209,14 @@ def _run(service: Service, site: ServiceSite, log: Log) -> None:
             service.stop_worker(is_forced=interrupts.count > 1)
             time.sleep(processes.POLL_S)
     log.log("the service has stopped; the same command resumes")
+
+
+def _restore_all_in_policy(site: ServiceSite, log: Log) -> None:
+    """Write `secure_sum: all` where the file has the invitation's number of seats in its place."""
+    path, invited = site.folder.policy, site.settings
+    stored = policy.read(path)
+    text = text_files.read(path, str(path), policy.MAX_BYTES)
+    if invited.privacy.secure_sum == policy.ALL and services.stands_for_all(text, stored.secure_sum, invited.workers):
+        min_sites = max(stored.min_sites, invited.workers)
+        policy.write(path, msgspec.structs.replace(stored, secure_sum=policy.ALL, min_sites=min_sites))
+        log.log(f"{path} now has secure_sum: all, as the invitation has, and min_sites: {min_sites}")

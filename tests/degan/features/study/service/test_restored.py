@@ -130,16 +130,17 @@ def test_a_site_works_under_access_rules_that_lack_its_copy(study):
     assert len(study.organiser.copies()) == 1 and study.states(1) == "finished finished unseen"
 
 
-@pytest.mark.parametrize(("installed", "is_declined"), [("0.8.0", False), ("0.7.0", True)])
-def test_only_a_service_of_a_supported_version_takes_a_submission(study, monkeypatch, installed, is_declined):
-    """Those releases compare the versions by the same function."""
+@pytest.mark.parametrize(
+    ("installed", "is_declined"), [(invitation.VERSION, False), ("0.8.0", True)], ids=["same", "0.8"]
+)
+def test_a_service_of_an_earlier_release_declines_a_submission(study, monkeypatch, installed, is_declined):
     monkeypatch.setattr(admission, "version_of", lambda name: installed)
     study.submit()
-    assert organiser.submission(FILE, 1).version.endswith(invitation.VERSION)
+    assert organiser.submission(FILE, 1).version == invitation.VERSION
     study.serve(*"ab")
     study.poll_once()
     assert study.running() == ({} if is_declined else {"a": 1, "b": 1})
-    assert not is_declined or "needs degan 0.8" in study.reason(1)
+    assert not is_declined or f"needs degan {invitation.VERSION}" in study.reason(1)
 
 
 @pytest.mark.parametrize("block", ["mode", "bus"])
