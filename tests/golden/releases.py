@@ -18,6 +18,7 @@ import io
 import json
 import os
 import re
+import secrets
 import shutil
 import signal
 import subprocess
@@ -43,15 +44,16 @@ RELEASES = {
     "0.6.0": ("324caccd", ["photos", "exchanged", "drawings", "listed", "script"]),
     "0.7.0": ("12bc8528", ["photos", "drawings", "listed", "script"]),
     "0.8.0": ("d650161f", ["photos", "drawings", "listed", "script"]),
+    "0.9.0": ("ecbb2041", ["photos", "drawings", "grown", "secret", "listed", "script"]),
 }
-GANS = ("digits", "folder", "photos", "exchanged", "drawings")
+GANS = ("digits", "folder", "photos", "exchanged", "drawings", "grown", "secret")
 TIMEOUT_S = 400
 SAMPLES = ["--count", "4"]
 
 # What makes the runs of `degan new` small. The recipe's other values stay.
 SMALL = ["model.width=4", "model.latent=8", "run.log_every=2", "run.metrics=[]", "run.evaluate_every=0"]
 PROJECTED = [*SMALL, "model.head_width=4"]
-OVERRIDES = {"photos": PROJECTED, "exchanged": PROJECTED, "drawings": SMALL}
+OVERRIDES = {"photos": PROJECTED, "exchanged": PROJECTED, "drawings": SMALL, "grown": SMALL}
 # The options of `degan new`. Up to 0.6.0, its plan for so few photos is a mixture.
 PLANS = {
     "photos": ["--kind", "photos"],
@@ -71,6 +73,7 @@ run: {steps: 100000, log_every: 2, evaluate_every: 2}
 EXPERIMENTS = {
     "digits": "data: {name: digits, split: {kind: iid}, batch_size: 4}\n" + GAN,
     "folder": "data: {name: folder, root: images, split: {kind: iid}, batch_size: 4}\n" + GAN,
+    "secret": "data: {name: folder, root: images, batch_size: 4}\nsecurity: {secret: experiment.secret}\n" + GAN,
     "listed": "data: {name: folder, root: listed, split: {kind: iid}, batch_size: 4}\n" + CLASSIFIER,
     "script": "run: {log_every: 2}\n",
 }
@@ -96,6 +99,10 @@ for _ in degan.rounds(model, samples=8, rounds=100_000, keep=[optimiser]):
     optimiser.step()
 '''
 NOT_PINNED = ("report.html", "pid", ".*", "log.txt", "redis[0-9]*", "fakes-*.png", "reals.png", "*.md")
+
+
+def is_since(version: str, first: str) -> bool:
+    return list(RELEASES).index(version) >= list(RELEASES).index(first)
 
 
 def write_images(project: Path) -> None:
@@ -126,7 +133,9 @@ def extract(version: str, folder: Path) -> None:
         patches = folder / "degan/features/script/files/patches.py"
         patches.write_text(re.sub(r"redirect_argument\(torch\.jit.*", "", patches.read_text("utf-8")), "utf-8")
     (folder / "degan.dist-info").mkdir()
-    (folder / "degan.dist-info" / "METADATA").write_text(f"Name: degan\nVersion: {version[:5]}\n", encoding="utf-8")
+    (folder / "degan.dist-info" / "METADATA").write_text(
+        f"Name: degan\nVersion: {version.partition('-')[0]}\n", encoding="utf-8"
+    )
 
 
 def newest_step(run: Path) -> int:
@@ -179,18 +188,28 @@ def store(version: str, name: str, code: Path, project: Path) -> None:
 
     if name in EXPERIMENTS:
         (project / f"{name}.yaml").write_text(f"name: {name}\npeers: 2\n{EXPERIMENTS[name]}", encoding="utf-8")
+    elif name == "grown":
+        store(version, "drawings", code, project)
+        call(code, project, "launch", "new", name, "--from", "runs/drawings", "--size", "64")
+        (project / "experiment.yaml").rename(project / f"{name}.yaml")
     else:
-        plan = PLANS[name] if version >= "0.5.0" else []
+        plan = PLANS[name] if is_since(version, "0.5.0") else []
         call(code, project, "launch", "new", name, "--data", "folder", "--root", "images", "--workers", "2", *plan)
         (project / "experiment.yaml").rename(project / f"{name}.yaml")
+    if name == "secret":
+        (project / "experiment.secret").touch(0o600)
+        (project / "experiment.secret").write_text(secrets.token_hex(32), encoding="utf-8")
     if name == "script":
         (project / "train.py").write_text(SCRIPT, encoding="utf-8")
     train_and_stop(code, project, name, *words_of(name))
 
+    def command(word: str) -> list[str]:
+        return ["degan", word] if is_since(version, "0.9.0") else [f"degan.{word}"]
+
     if name in GANS:
-        call(code, project, "degan.generate", f"runs/{name}", *SAMPLES, "--out", f"{name}.npz")
+        call(code, project, *command("generate"), f"runs/{name}", *SAMPLES, "--out", f"{name}.npz")
     if name not in ("digits", "script"):
-        call(code, project, "degan.export", f"runs/{name}", "--out", f"{name}.safetensors")
+        call(code, project, *command("export"), f"runs/{name}", "--out", f"{name}.safetensors")
 
 
 def pin(project: Path) -> None:
