@@ -50,6 +50,7 @@ COMMENTS = {
     "device": "auto, cpu, cuda, cuda:1 or mps; auto uses a CUDA GPU if there is one",
     "recipe": "the tuned settings that fill in what this file leaves out",
     "recipe_exchange": "what several workers send; `degan --docs recipes` has the choices",
+    "recipe_frechet": "the generator also matches the statistics of a deep network's features",
     "recipe_minutes": "the clock ends the run, unless you give run.steps, run.minutes or run.epochs",
     "recipe_steps": "the length where the clock cannot end the run",
     "init_from": "the run whose weights this one continues",

@@ -107,6 +107,7 @@ def settings_of(options: argparse.Namespace) -> Experiment:
     size = options.size or (32 if options.mnist else 64)
     asked = Options(name="long", data=data, kind=kind, workers=options.workers, size=size, minutes=2)
     counted = {"run.steps": options.steps, "recipe_steps": options.steps, "recipe_exchange": EXCHANGES[kind]}
+    counted["recipe_frechet"] = False
     # The scan prints its progress.
     with contextlib.redirect_stdout(sys.stderr):
         blocks = with_values(survey(asked, has_data=True).blocks, counted)

@@ -6,7 +6,7 @@ from degan.errors import WeightsError
 from degan.models import pretrained
 from degan.planning.inputs import Machine, Options
 from degan.settings.schema.experiment import Kind
-from degan.settings.schema.models import DINOV2, RESNET
+from degan.settings.schema.models import DINOV2, EFFICIENTNET, RESNET
 from degan.storage.runs.environment import usable_cores
 from degan.training.device.choice import accelerators, take_device
 from degan.training.loading.device_shard import DeviceShard
@@ -27,6 +27,7 @@ def inspect_machine(options: Options) -> Machine:
 def missing_weights(options: Options, kind: Kind | None) -> dict[str, str]:
     """Fetch the pretrained weights that the plan may need; returns why that is impossible, by name."""
     is_needed = {RESNET: kind == "photos" or (options.is_folder and kind is None), DINOV2: kind is not None}
+    is_needed[EFFICIENTNET] = kind == "photos"
     missing = {}
     for name in filter(is_needed.get, is_needed):
         try:

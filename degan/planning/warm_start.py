@@ -2,10 +2,10 @@
 
 | option | what the plan fits again |
 | --- | --- |
-| other images | how they are read, the classes, the augmentation, whether the discriminator is shared |
+| other images | how they are read, the classes, the augmentation, the Frechet loss, a shared discriminator |
 | other labels, another `data.fit` | the classes; the aspect |
-| `--size`, `--device` | on a GPU, the batch and what keeps the GPU busy |
-| `--minutes` | the width, the batch, the length and the evaluations |
+| `--size`, `--device` | on a GPU, the batch, the Frechet loss and what keeps the GPU busy |
+| `--minutes` | the width, the batch, the Frechet loss, the length and the evaluations |
 | `--hosts` | the exchange, if the links are measured |
 
 The recipe's own values follow the workers, the size and the classes, as in any file.
@@ -22,12 +22,13 @@ from degan.settings.schema.experiment import Kind
 from degan.settings.schema.models import DINOV2
 
 _READING = tuple(f"data.{key}" for key in FILE_SETTINGS)
+_OF_IMAGES = ("recipe_exchange", "recipe_frechet")
 _FOLLOWING: dict[Change, tuple[str, ...]] = {
-    "images": (*_READING, "data.classes", "data.channels", "data.window", "data.aspect", "recipe_exchange"),
+    "images": (*_READING, "data.classes", "data.channels", "data.window", "data.aspect", *_OF_IMAGES),
     "labels": (*_READING, "data.classes"),
     "classes": (*_READING, "data.classes"),
     "fit": (*_READING, "data.aspect"),
-    "time": ("model.width", "data.batch_size"),
+    "time": ("model.width", "data.batch_size", "recipe_frechet"),
     "device": ("data.batch_size",),
 }
 _ON_A_GPU = ("data.batch_size", "data.num_workers", "optimiser.refresh_every", "optimiser.refresh_delay")
@@ -41,7 +42,7 @@ def restricted(draft: Draft) -> Draft:
     # Too few images turn the evaluations off.
     keys = {"run.evaluate_every", *(key for change in changes for key in _FOLLOWING.get(change, ()))}
     if draft.machine.gpus and not {"size", "device", "time"}.isdisjoint(changes):
-        keys.update(_ON_A_GPU)
+        keys.update(_ON_A_GPU, ["recipe_frechet"])
     if "images" in changes and value_of(draft.blocks, "regularisation.augment") is MISSING:
         keys.add("regularisation.augment")
     if not draft.blocks.get("recipe"):

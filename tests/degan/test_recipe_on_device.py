@@ -104,7 +104,7 @@ def test_the_commands_use_a_model_of_the_recipe(device, tmp_path):
     for number, pixels in enumerate(np.random.default_rng(0).integers(256, size=(60, 32, 32, 3), dtype=np.uint8)):
         (tmp_path / f"images/{number % 2}").mkdir(parents=True, exist_ok=True)
         Image.fromarray(pixels).save(tmp_path / f"images/{number % 2}/{number}.png")
-    values = {"recipe": "photos", "regularisation.frechet": 2, "conditional": True, "device": str(device), "peers": 1}
+    values = {"recipe": "photos", "recipe_frechet": True, "conditional": True, "device": str(device), "peers": 1}
     values |= {"data": {"name": "folder", "root": str(tmp_path / "images"), "batch_size": 2}, "model.name": "projected"}
     values |= {"run": {"steps": 2, "evaluate_every": 0, "snapshot_every": 0}, "regularisation.warm_start": 1}
     run = degan.train(with_values({}, values | NARROW), out=tmp_path / "run", processes=False).folder

@@ -12,15 +12,27 @@ from degan.metrics import utility
 from degan.metrics.copies import CopyCount, SourceCheck
 from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.dinov2_metrics import Likeness
+from degan.metrics.nearest import NearestIndex, small
 from degan.settings import Experiment
 from degan.storage.artifacts.image_grids import grid, save_png
 
 UTILITY_SAMPLES = 2000
+MEMBERS = 300
 
 
 def utility_of(samples: torch.Tensor, labels: utility.Labels, test: Source) -> float:
     network = utility.train(samples, labels, len(test.classes))
     return round(float((utility.predict(network, test.take(np.arange(len(test)))) == test.labels).mean()), 3)
+
+
+def membership_of(samples: torch.Tensor, train: Source, test: Source) -> float:
+    """The chance that a training image is nearer to a sample than a test image, as in a dataset's card."""
+    index = NearestIndex(small(samples), torch.device("cpu"))
+    members, others = (
+        index.distances(part.take(np.random.default_rng(0).permutation(len(part))[:MEMBERS]))[:, 0]
+        for part in (train, test)
+    )
+    return round(float((members[:, None] < others).float().mean()), 3)
 
 
 class Judge:
@@ -38,7 +50,7 @@ class Judge:
     def measure(
         self, sample: Callable[[torch.Tensor, torch.Tensor], torch.Tensor], final_image: Path | None
     ) -> dict[str, float]:
-        """The metrics by name. The final measurement also has the utility, and saves samples."""
+        """The metrics by name. The final measurement also has the utility and the membership, and saves samples."""
         count = UTILITY_SAMPLES if final_image else self._count
         samples, labels = sample(self._latents[:count], self._labels[:count]), self._labels[:count]
         values = self._likeness.measure([samples[: self._count]])
@@ -48,4 +60,5 @@ class Judge:
         if final_image:
             save_png(final_image, grid(torch.cat([samples[labels == label][:8] for label in labels.unique()]), 8))
             metrics["utility"] = utility_of(samples, labels, self._test)
+            metrics["membership"] = membership_of(samples, self.train, self._test)
         return metrics

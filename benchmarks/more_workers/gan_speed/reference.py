@@ -36,7 +36,7 @@ def _fixed_blocks(data: Path) -> Blocks:
     # These values replace the choices that follow the machine's speed.
     fixed: Values = {"recipe_steps": 350, "recipe_exchange": "update_parts", "model.width": 16, "data.batch_size": 4}
     # `STEP_S` was timed with these.
-    fixed |= {"optimiser.refresh_delay": 0, "regularisation.augment": []}
+    fixed |= {"optimiser.refresh_delay": 0, "regularisation.augment": [], "recipe_frechet": False}
     return with_values(survey(options, has_data=True).blocks, fixed)
 
 

@@ -93,7 +93,7 @@ def choices_of(settings: Experiment) -> Values:
 def metrics_of(measured: dict[str, float]) -> dict[str, float]:
     """The judge's metrics that a row records, with short names."""
     metrics = {name: measured[f"{name}_dinov2_fast"] for name in METRICS}
-    return metrics | {name: value for name, value in measured.items() if name in ("copies", "utility")}
+    return metrics | {name: value for name, value in measured.items() if name in ("copies", "utility", "membership")}
 
 
 def points_of(

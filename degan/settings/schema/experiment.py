@@ -87,6 +87,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
     """Gives a GAN [tuned settings](recipes.md) for this kind of images. A value that you give always wins."""
     recipe_exchange: Private[Exchange] = "gradient_parts"
     """With a `recipe`, [what several workers send](recipes.md#exchanges) in `partial_exchange`."""
+    recipe_frechet: Private[bool] = False
+    """With `recipe: photos`, adds [the Frechet loss](gans.md#the-frechet-loss) if the mode and the loss allow it."""
     recipe_minutes: Private[Rate | None] = None
     """With a `recipe`, [the length](recipes.md#the-length) of a run without `run.steps`, `run.minutes` or
     `run.epochs`."""
@@ -429,6 +431,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def _check_recipe(self) -> None:
         values = {
             "recipe_exchange": self.recipe_exchange != "gradient_parts",
+            "recipe_frechet": self.recipe_frechet,
             "recipe_minutes": self.recipe_minutes,
             "recipe_steps": self.recipe_steps,
         }

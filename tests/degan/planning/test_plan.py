@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from degan.errors import UsageError
 from degan.planning.inputs import Machine, StepCosts
 from degan.planning.length import START_S, STEP_S
-from degan.settings.schema.models import DINOV2, RESNET
+from degan.settings.schema.models import DINOV2, EFFICIENTNET, RESNET
 from degan.utils.durations import duration
 from launch.local.plan import needs_of
 from peers.doctor.link import Link
@@ -133,7 +133,9 @@ def test_a_longer_plan_trains_with_the_same_values(kind, workers, count):
     short, long = (
         planned(dataset=images(count, 64, kind), workers=workers, size=64, minutes=one)[0] for one in (2, 600)
     )
-    assert (short.optimiser, short.regularisation) == (long.optimiser, long.regularisation)
+    assert short.optimiser == long.optimiser
+    # The Frechet loss needs a minimum of time.
+    assert replace(short.regularisation, frechet=0) == replace(long.regularisation, frechet=0)
     assert short.model == replace(long.model, width=short.model.width)
 
 
@@ -216,7 +218,7 @@ def test_a_gpu_gets_loader_processes_only_for_slow_files():
 def test_a_gpu_takes_larger_batches_and_widths_while_they_are_nearly_free():
     def choice(image_s, minutes=10):
         machine = MACHINES["1 GPU"]._replace(speed=GPU._replace(fixed_s=0.02, image_s=image_s))
-        settings, _ = planned(machine, minutes=minutes)
+        settings, _ = planned(machine, minutes=minutes, fixed={"recipe_frechet": False})
         return settings.data.batch_size, settings.model.width
 
     assert choice(1e-5) == (64, 64)
@@ -226,11 +228,20 @@ def test_a_gpu_takes_larger_batches_and_widths_while_they_are_nearly_free():
     assert choice(1e-5, minutes=2) == (16, 32), "too few steps would remain"
 
 
-def test_the_plan_has_the_frechet_loss_only_on_request_and_names_it():
-    settings, said = planned()
-    assert not settings.regularisation.frechet and "Frechet" not in said
-    settings, said = planned(fixed={"regularisation.frechet": 2})
-    assert settings.regularisation.frechet == 2 and "Frechet loss" in said
+def test_the_frechet_loss_is_planned_only_where_it_wins():
+    def has_loss(machine=MACHINES["2 cores"], dataset=None, **options):
+        settings, said = planned(machine, dataset, **options)
+        assert ("Frechet loss" in said) == bool(settings.regularisation.frechet)
+        return bool(settings.regularisation.frechet)
+
+    assert has_loss() and has_loss(mode="fegan") and has_loss(size=256) and has_loss(MACHINES["1 GPU"], size=64)
+    assert not has_loss(minutes=0.5, size=64) and not has_loss(size=32) and not has_loss(MACHINES["1 GPU"], size=128)
+    assert has_loss(dataset=images(1000), workers=1) and not has_loss(dataset=images(1000), workers=2)
+    assert not has_loss(dataset=images(kind="drawings")) and not has_loss(data={"split": {"kind": "own"}}, workers=2)
+    assert has_loss(size=32, fixed={"recipe_frechet": True}) and not has_loss(fixed={"recipe_frechet": False})
+    assert not has_loss(mode="mdgan")
+    offline = MACHINES["2 cores"]._replace(missing_weights={EFFICIENTNET: "offline"})
+    assert not has_loss(offline) and "recipe_frechet" in planned(offline)[1]
 
 
 @pytest.mark.slow

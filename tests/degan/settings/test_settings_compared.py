@@ -59,7 +59,7 @@ NEEDS: dict[str, dict[str, Any]] = {
     "privacy.epsilon": {"model": {"name": "private"}, "privacy": {"epsilon": 3}},
     "privacy.secure_sum": {"privacy": {"secure_sum": 3}, "bus": {"begin_with": 4, "min_peers": 3}},
     "recipe": {"fitted": []},
-    **{f"recipe_{key}": {"recipe": "photos", "fitted": []} for key in ("exchange", "minutes", "steps")},
+    **{f"recipe_{key}": {"recipe": "photos", "fitted": []} for key in ("exchange", "frechet", "minutes", "steps")},
     "run.evaluate_only": CLASSIFIER | {"data": SITES, "run": {"steps": 1}},
 }
 # Inherited settings of which a mode refuses any other value.

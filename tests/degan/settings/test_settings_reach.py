@@ -587,7 +587,7 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     # Of these see test_keep_local.py and test_unequal_classes.py in tests/degan/modes.
     mine -= {"keep_local", "class_statistics", "mode[multi_discriminator].own_classes"}
     # Of these see test_recipes.py.
-    mine -= {"recipe", "recipe_exchange", "recipe_minutes", "recipe_steps", "fitted"}
+    mine -= {"recipe", "recipe_exchange", "recipe_frechet", "recipe_minutes", "recipe_steps", "fitted"}
     # See tests/degan/migrations/test_settings.py.
     mine -= {"settings_format", "retired_settings"}
     # See test_flip.py.

@@ -255,9 +255,14 @@ WITHOUT_IT = [{"mode.name": "multi_discriminator", "peers": 2}, {"mode.name": "c
 
 
 @pytest.mark.parametrize("values", WITHOUT_IT)
-def test_the_setting_is_refused_where_it_cannot_work(values):
+def test_the_recipe_gives_way_where_the_setting_is_refused(values):
     with pytest.raises(SettingsError, match=r"regularisation\.frechet"):
         settings_of(values)
+    blocks = {"name": "a", "data": {"name": "digits"}, "recipe": "photos", "recipe_frechet": True}
+    blocks["model"] = {"name": "projected"}
+    assert degan.settings.build(blocks).regularisation.frechet
+    assert not degan.settings.build(with_values(blocks, values)).regularisation.frechet
+    assert not degan.settings.build(blocks | {"recipe_frechet": False}).regularisation.frechet
 
 
 def test_the_weights_are_fetched_beforehand_and_a_site_knows_of_the_download():
