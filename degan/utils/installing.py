@@ -9,7 +9,7 @@ import sys
 
 # As in setup.cfg.
 EXTRAS = {
-    "dashboard": ("starlette>=1.11", "uvicorn>=0.59"),
+    "dashboard": ("starlette>=1.11", "uvicorn>=1.0"),
     "export": ("onnx>=1.24", "onnxscript>=0.7", "onnxruntime>=1.32"),
     "gossip": ("PyWavelets>=1.10",),
     "heic": ("pillow-heif>=1.10",),

@@ -270,7 +270,7 @@ class Heard(logging.Handler):
 
     def __enter__(self):
         self.lines = []
-        for name in ("capture", "masked"):
+        for name in ("device.capture", "learner.masked"):
             logger = logging.getLogger(f"degan.training.{name}")
             logger.setLevel(logging.INFO)
             logger.addHandler(self)
