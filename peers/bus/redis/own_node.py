@@ -16,6 +16,8 @@ from peers.errors import BusError, UnreachableError
 
 # The error codes for out of memory and out of disk space.
 FULL_ERROR_CODES = ("OOM", "MISCONF")
+# The global generator is the user's, and a retry must not change what a seeded script draws.
+_JITTER = random.Random()
 
 
 class OwnNode:
@@ -89,7 +91,7 @@ class OwnNode:
                     with contextlib.suppress(redis.RedisError):
                         self.make_room()
                 activity.safe_point()
-                self._closing.wait(delay_s * random.uniform(0.5, 1.0))
+                self._closing.wait(delay_s * _JITTER.uniform(0.5, 1.0))
                 delay_s = min(2.0, delay_s * 2)
 
     def failed(self, what: str, error: redis.RedisError) -> BusError | UnreachableError:

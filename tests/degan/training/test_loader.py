@@ -27,6 +27,7 @@ from degan.training.loading import loader
 from degan.training.loading.loader import Loader
 from tests.support import tasks
 from tests.support.devices import assert_same, counted, on_device
+from tests.support.forks import Fork
 from tests.support.workers import DEADLINE_S
 
 CPU = torch.device("cpu")
@@ -59,7 +60,7 @@ def drawn(shard: Shard, batches: int) -> torch.Tensor:
         shard.close()
 
 
-def test_each_generator_has_its_own_numbers_in_each_batch_and_worker_and_is_left_as_it_was():
+def check_the_generators():
     shard = shard_of(Noisy(), 0)
     before = torch.get_rng_state(), random.getstate(), OF_MODULE.bit_generator.state
     found = torch.cat([drawn(shard, 7), drawn(shard_of(Noisy(), 0, worker=1), 7)])
@@ -68,6 +69,12 @@ def test_each_generator_has_its_own_numbers_in_each_batch_and_worker_and_is_left
     assert torch.equal(torch.get_rng_state(), before[0])
     assert (random.getstate(), OF_MODULE.bit_generator.state) == before[1:]
     assert torch.equal(found[:7, :, 0], drawn(Shard(Noisy(), np.arange(10), 1, 0, 3), 7)[..., 0])
+
+
+@pytest.mark.slow
+def test_each_generator_has_its_own_numbers_in_each_batch_and_worker_and_is_left_as_it_was():
+    """In a process of its own, because any thread of this one may draw from the global generators."""
+    assert Fork(check_the_generators).join(60) == 0
 
 
 def test_without_the_setting_a_dataset_draws_from_the_workers_stream():

@@ -420,6 +420,7 @@ def test_a_full_redis_does_not_answer_again_until_it_takes_an_entry(monkeypatch)
         bus = RedisBus("refusing", 0, [url] * 2, "a0", [1], 10, 5, lines.append, full_patience_s=0.3)
         client.config_set("maxmemory", "1")
         large = [(b"h", bytes(600_000))] * 4
+        monkeypatch.setattr("random.uniform", lambda *_: pytest.fail("a retry has drawn from the user's generator"))
         for _ in range(2):
             with pytest.raises(BusError, match="OOM .*raise maxmemory"):
                 bus.publish(large)
