@@ -86,8 +86,8 @@ def _refuse_older_file(data: Blocks) -> None:
     if keys:
         raise SettingsError(
             f"{' and '.join(keys)}: no longer supported, because there is one recipe and one form of its networks; "
-            "remove what is named, and a resumed run keeps its values, or write a new file with degan new; for a study "
-            f"or a sweep, {SEE_UPGRADING}"
+            "remove this from the file, which does not change a resumed run; for a study or a sweep, "
+            f"{SEE_UPGRADING}"
         )
 
 

@@ -89,10 +89,12 @@ def _from_hub(name: str, folder: Path, is_forced: bool) -> bytes:
     try:
         return Path(hf_hub_download(name, FILE, revision=REVISIONS.get(name), force_download=is_forced)).read_bytes()
     except Exception as error:  # Its errors are those of an HTTP library that changes with its version.
+        fix = f"check the name, or run degan fetch {name} on a machine with internet and copy its file there"
+        if name in REVISIONS:
+            fix = "run degan fetch on a machine with internet, and copy its files there"
         raise WeightsError(
             f"the weights {name} are not in {folder}, and cannot be downloaded from huggingface.co "
-            f"({type(error).__name__}); check the name, or run degan fetch {name} on a machine "
-            "with internet and copy its file there"
+            f"({type(error).__name__}); {fix}"
         ) from None
 
 

@@ -4,7 +4,7 @@
 | --- | --- |
 | other images | how they are read, the classes, the augmentation, the Frechet loss, a shared discriminator |
 | other labels, another `data.fit` | the classes; the aspect |
-| `--size`, `--device` | on a GPU, the batch, the Frechet loss and what keeps the GPU busy |
+| `--size`, `--device` | the Frechet loss, if the size rules it out; on a GPU, the batch and what keeps the GPU busy |
 | `--minutes` | the width, the batch, the Frechet loss, the length and the evaluations |
 | `--hosts` | the exchange, if the links are measured |
 
@@ -42,7 +42,7 @@ def restricted(draft: Draft) -> Draft:
     # Too few images turn the evaluations off.
     keys = {"run.evaluate_every", *(key for change in changes for key in _FOLLOWING.get(change, ()))}
     if draft.machine.gpus and not {"size", "device", "time"}.isdisjoint(changes):
-        keys.update(_ON_A_GPU, ["recipe_frechet"])
+        keys.update(_ON_A_GPU)
     if "images" in changes and value_of(draft.blocks, "regularisation.augment") is MISSING:
         keys.add("regularisation.augment")
     if not draft.blocks.get("recipe"):
@@ -92,6 +92,9 @@ def fit(draft: Draft, kind: Kind) -> Draft:
     # The notes explain choices, and give advice on the images.
     has_choices = "images" in options.changes and bool(draft.blocks.get("recipe"))
     draft = dataclasses.replace(fitted, notes=fitted.notes if has_choices else draft.notes, open_keys=None)
+    if "size" in options.changes and draft.settings.recipe_frechet and not networks.has_frechet_size(draft):
+        draft = draft.set({"recipe_frechet": MISSING})
+        draft = draft.note("the Frechet loss is unmeasured at this size; recipe_frechet: true in the file keeps it")
     has_new_links = "hosts" in options.changes and bool(draft.machine.links) and draft.found is not None
     if options.minutes is None or not ("time" in options.changes or has_new_links):
         return draft.say("time: the length is that of the earlier run; --minutes plans another")

@@ -148,6 +148,13 @@ def test_a_run_whose_images_are_on_its_hosts_grows_without_them(tmp_path):
     assert (found.image_size, found.run.minutes, found.recipe_steps, found.conditional) == (64, 10, 1800, True)
 
 
+@pytest.mark.parametrize(("size", "strength"), [(64, 2), (128, 0)])
+def test_a_run_keeps_the_frechet_loss_unless_it_outgrows_it(tmp_path, size, strength):
+    stored_run(tmp_path / "first", {"recipe_frechet": True})
+    assert main(["new", "--from", str(tmp_path / "first"), "--size", str(size)]) == 0
+    assert degan.settings.load(FILE).regularisation.frechet == strength
+
+
 @pytest.mark.parametrize("has_launcher", [False, True])
 def test_only_the_nodes_of_workers_that_were_started_by_hand_stay(tmp_path, has_launcher):
     urls, secret = ["redis://a:6380", "redis://b:6380"], tmp_path / "first.secret"

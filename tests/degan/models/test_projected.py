@@ -384,7 +384,7 @@ def test_missing_and_damaged_weights_are_one_line(cache, capsys):
     file = cache / "weights/tests--resnet.safetensors"
     assert fetch([RANDOM]) == 0 and str(file) in capsys.readouterr().out
     assert fetch(["../etc"]) == 2 and "owner/model" in capsys.readouterr().err
-    with pytest.raises(WeightsError, match="run degan fetch timm/resnet18.a1_in1k on a machine with"):
+    with pytest.raises(WeightsError, match="timm/resnet18.a1_in1k .*run degan fetch on a machine with"):
         pretrained.load(pretrained.RESNET)
     shutil.copy(file, cache / "weights/timm--resnet18.a1_in1k.safetensors")
     file.write_bytes(file.read_bytes()[:1000])

@@ -231,7 +231,7 @@ def test_a_gpu_takes_larger_batches_and_widths_while_they_are_nearly_free():
 def test_the_frechet_loss_is_planned_only_where_it_wins():
     def has_loss(machine=MACHINES["2 cores"], dataset=None, **options):
         settings, said = planned(machine, dataset, **options)
-        assert ("Frechet loss" in said) == bool(settings.regularisation.frechet)
+        assert ("and the Frechet loss" in said) == bool(settings.regularisation.frechet)
         return bool(settings.regularisation.frechet)
 
     assert has_loss() and has_loss(mode="fegan") and has_loss(size=256) and has_loss(MACHINES["1 GPU"], size=64)
@@ -239,7 +239,8 @@ def test_the_frechet_loss_is_planned_only_where_it_wins():
     assert has_loss(dataset=images(1000), workers=1) and not has_loss(dataset=images(1000), workers=2)
     assert not has_loss(dataset=images(kind="drawings")) and not has_loss(data={"split": {"kind": "own"}}, workers=2)
     assert has_loss(size=32, fixed={"recipe_frechet": True}) and not has_loss(fixed={"recipe_frechet": False})
-    assert not has_loss(mode="mdgan")
+    assert "with more --minutes, the plan adds the Frechet loss" in planned(minutes=0.5, size=64)[1]
+    assert not has_loss(mode="mdgan") and not has_loss(data={"channels": 1})
     offline = MACHINES["2 cores"]._replace(missing_weights={EFFICIENTNET: "offline"})
     assert not has_loss(offline) and "recipe_frechet" in planned(offline)[1]
 
