@@ -91,7 +91,7 @@ def wall_time(data: Path, seed: int, minutes: float, judge: Judge, out: Path) ->
         options = runs.options_of(data, len(cores), minutes)
         found, train = runs.inspected(options)
         machine = Machine(sum(map(len, cores)), Stopwatch(train, found, torch.device("cpu")), (timeline.HOME,))
-        values = ONLY_TRAINING | {"seed": seed, "run.minutes": minutes}
+        values = ONLY_TRAINING | {"seed": seed, "run.minutes": minutes, "recipe_frechet": False}
         settings = degan.settings.build(with_values(plan(options, found, machine).blocks, values))
 
         with _trained(settings, [_on_cores(*own) for own in cores]) as (run, wall_s):
