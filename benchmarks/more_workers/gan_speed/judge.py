@@ -26,7 +26,7 @@ def utility_of(samples: torch.Tensor, labels: utility.Labels, test: Source) -> f
 
 
 def membership_of(samples: torch.Tensor, train: Source, test: Source) -> float:
-    """The chance that a training image is nearer to a sample than a test image, as in a dataset's card."""
+    """The chance that a training image is nearer to a sample than a test image; classes are not paired."""
     index = NearestIndex(small(samples), torch.device("cpu"))
     members, others = (
         index.distances(part.take(np.random.default_rng(0).permutation(len(part))[:MEMBERS]))[:, 0]
